@@ -144,6 +144,9 @@ impl Journal {
 
     /// Frees the ring before `tail`, after both superblocks with that tail have been flushed.
     pub fn advance_tail(&mut self, tail: u64) {
+        assert!(tail >= self.tail, "the ring before the old tail may have been overwritten");
+        assert!(tail <= self.applied.position, "no checkpoint includes a batch that is not applied");
+
         self.tail = tail;
     }
 

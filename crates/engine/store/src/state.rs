@@ -349,6 +349,8 @@ impl Disk {
 
     /// Ends the open round, whose changes are all logged.
     pub fn on_cut(&mut self) {
+        assert!(self.committing.is_none(), "the previous round would count as committed too early");
+
         self.committing = Some(self.round);
         self.round = Round(self.round.0.wrapping_add(1));
         self.space.on_cut();
@@ -356,16 +358,23 @@ impl Disk {
 
     /// Installs the superblock of that round, whose copies are both flushed.
     pub fn on_committed(&mut self, superblock: Superblock) {
+        assert!(self.committing.is_some(), "only a round that has been cut can free its space");
+
+        // No mount can return to the previous checkpoint now, so the space that only it needed can be reused.
         self.committing = None;
         self.space.on_committed();
         self.journal.advance_tail(superblock.tail);
         self.log.advance_tail(superblock.log_tail);
+
+        // A new region is used only from here on, because a mount rejects pages outside its superblock's
+        // layout.
         if self.layout != superblock.layout {
             self.layout.clone_from(&superblock.layout);
             self.space.grow(self.layout.extents);
             self.log.grow(self.layout.log_pages());
             self.records.grow(self.layout.slots);
         }
+
         self.set_memory(self.memory);
         self.superblock = superblock;
     }

@@ -26,6 +26,21 @@ const ROUND_BYTES_MAX: usize = 4 << 20;
 /// The estimated bytes that a change will append, with its share of the sweep.
 const BYTES_PER_CHANGE: usize = 128;
 
+/// How much of the open round the log has after a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Logged {
+    /// It has every change and their share of the sweep, so the round can be cut.
+    Fully,
+    Partly,
+}
+
+/// The point at which a sweep stops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SweepUntil {
+    DebtPaid,
+    PageFull,
+}
+
 /// The pages of the table log.
 pub(crate) struct LogWriter {
     drive: DriveId,
@@ -65,6 +80,8 @@ impl LogWriter {
             damaged,
             has_overflowed: false,
         };
+
+        // The open page is not written yet, but its predecessor already names its location.
         log.grow(superblock.layout.log_pages());
         for page in log.pages.iter().chain([&open]) {
             log.free.remove(page.index);
@@ -94,7 +111,9 @@ impl LogWriter {
     /// Notes a page with a damaged copy, and returns false if the log no longer needs that page.
     pub fn mark_damaged(&mut self, page: LogPoint) -> bool {
         let is_needed = self.page_from(page.position) == Some(page);
-        self.damaged = self.damaged.max(is_needed.then_some(page.position));
+        if is_needed {
+            self.damaged = self.damaged.max(Some(page.position));
+        }
         is_needed
     }
 
@@ -114,6 +133,8 @@ impl LogWriter {
         let before = self.body.len();
         encode(&mut self.body);
         let length = self.body.len() - before;
+
+        // A record never spans two pages, so that the tail can move to any page.
         if self.body.len() > BODY_BYTES {
             if !may_seal {
                 self.body.truncate(before);
@@ -126,6 +147,10 @@ impl LogWriter {
 
     /// Makes a page of the first `length` bytes of the body.
     fn seal(&mut self, length: usize) {
+        assert!(length <= BODY_BYTES, "the records do not fit in one page");
+
+        // Without a free location, the page names a wrong successor. It never reaches the drive, because the
+        // cut fails the store first.
         let next_index = self.free.take_next(self.open.index);
         self.has_overflowed |= next_index.is_none();
         let (bytes, next) =
@@ -177,6 +202,8 @@ impl Disk {
 
     fn log_layer(&mut self, layer: LayerId, may_seal: bool) -> Option<usize> {
         let entry @ TableEntry { extent, generation, version, states, digest, .. } = self.table.get(layer);
+
+        // A reserved layer is logged as free. Its entry is not applied yet, so a replay creates it again.
         let record = LogRecord::Layer(
             layer.0,
             (entry.allocation == Allocation::Owned).then(|| LayerRecord {
@@ -193,8 +220,8 @@ impl Disk {
         self.log.append(|out| record.encode(out), may_seal)
     }
 
-    /// Appends a bounded number of changes, and their share of the sweep. Returns true if nothing is left.
-    pub(crate) fn log_step(&mut self) -> bool {
+    /// Appends a bounded number of changes, and their share of the sweep.
+    pub(crate) fn log_step(&mut self) -> Logged {
         for _ in 0..CHANGES_PER_STEP {
             let length = if let Some(slot) = self.records.take_dirty() {
                 self.log_slot(slot, true)
@@ -205,18 +232,23 @@ impl Disk {
             };
             self.log.debt += self.log.sweep_ratio() * length.unwrap_or(0);
         }
-        self.sweep(true);
-        self.log.debt == 0 && self.unlogged_changes() == 0
+
+        self.sweep(SweepUntil::DebtPaid);
+        if self.log.debt == 0 && self.unlogged_changes() == 0 { Logged::Fully } else { Logged::Partly }
     }
 
-    /// Sweeps until the debt is paid, or without `for_debt` until the page is full, but for at most one lap.
-    fn sweep(&mut self, for_debt: bool) {
+    /// Appends a bounded number of current records, so that the tail can pass their older ones.
+    fn sweep(&mut self, until: SweepUntil) {
+        let for_debt = until == SweepUntil::DebtPaid;
         let start = self.log.sweep;
         for _ in 0..SWEPT_PER_STEP {
+            // A whole lap has recorded everything, so the remaining debt would only repeat it.
             if self.log.sweep.wrapping_sub(start) >= SWEEP_LAP || (for_debt && self.log.debt == 0) {
                 self.log.debt = 0;
                 return;
             }
+
+            // A lap visits the slots and then the layers. Unused numbers are skipped at no cost.
             let at = self.log.sweep % SWEEP_LAP;
             let number = (at & 0xffff_ffff) as u32;
             let (next, length) = if at < SWEEP_LAYERS {
@@ -230,6 +262,8 @@ impl Disk {
                     (SWEEP_LAYERS + u64::from(layer.0) + 1, self.log_layer(layer, for_debt))
                 })
             };
+
+            // If the record did not fit, the position stays. Otherwise this lap would lack the record.
             let Some(length) = length else {
                 return;
             };
@@ -238,17 +272,25 @@ impl Disk {
         }
     }
 
-    /// Ends the round after [`Disk::log_step`] has returned true. Enters the log's bounds into the next superblock,
-    /// and returns the pages to write before it.
+    /// Ends the round after [`Disk::log_step`] has returned [`Logged::Fully`]. Enters the log's bounds into
+    /// the next superblock, and returns the pages to write before it.
     pub(crate) fn cut_log(&mut self, next: &mut Superblock) -> List<(u32, Payload)> {
+        assert_eq!(self.unlogged_changes(), 0, "a change would be in neither the log nor the journal");
+
+        // A page is written only once, so the sweep may as well fill the rest of the last one.
         if !self.log.body.is_empty() || self.log.has_damage() {
-            self.sweep(false);
+            self.sweep(SweepUntil::PageFull);
             self.log.seal(self.log.body.len());
         }
+
+        // The new tail is the newest page that began at least one lap ago, because every layer and slot has a
+        // record from there on. Without such a page, the tail stays.
         let log = &mut self.log;
         let lap = if Bug::LogTailEarly.fires() { 0 } else { SWEEP_LAP };
         let covering = log.pages.partition_point(|page| log.open.sweep.wrapping_sub(page.sweep) >= lap);
         next.log_tail = covering.checked_sub(1).map_or(next.log_tail, |last| log.pages[last]);
+
+        // This round began at the previous end. The rows of earlier rounds are in the checksum pages by now.
         next.rows_from = std::mem::replace(&mut next.log_end, log.open).position;
         std::mem::take(&mut log.unwritten)
     }

@@ -12,6 +12,7 @@
 
 pub mod log;
 
+use crate::checkpoint::log::Logged;
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Failure, IoOp};
 use crate::format::layout::{Layout, LayoutError};
@@ -48,6 +49,15 @@ enum Stage {
     SecondChecksums,
 }
 
+/// The outcome of an attempt to advance a stage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// The stage has changed, and the new one may be able to proceed at once.
+    Advanced,
+    /// Nothing more can be done before the next event.
+    Waiting,
+}
+
 /// Runs checkpoints.
 #[derive(Default)]
 pub(crate) struct Checkpointer {
@@ -76,6 +86,10 @@ pub(crate) struct Checkpointer {
 impl Checkpointer {
     /// Starts the checkpoint that ends a mount, which found the newest superblock in `copy`.
     pub fn start(&mut self, next: Superblock, copy: u8) {
+        assert!(self.draft.is_none(), "a second start would forget the checkpoint in progress");
+
+        // The other copy may be outdated or damaged. Overwriting it first keeps the good one if the write
+        // tears.
         *self = Checkpointer {
             draft: Some(next),
             first_copy: 1 - copy,
@@ -97,11 +111,14 @@ impl Checkpointer {
 
     /// Adds a region with the next checkpoint. Its space is used only once that is committed.
     pub fn grow(&mut self, cx: &Context, offset: u64, length: u64) -> Result<(), LayoutError> {
-        let draft = self
-            .draft
-            .as_ref()
-            .filter(|draft| cx.phase == Phase::Running && draft.layout == cx.disk().layout);
-        self.amend().layout = draft.ok_or(LayoutError::Busy)?.layout.grown(offset, length)?;
+        let Some(draft) = &self.draft else { return Err(LayoutError::Busy) };
+        // The layouts differ while an earlier growth awaits its commit.
+        if cx.phase != Phase::Running || draft.layout != cx.disk().layout {
+            return Err(LayoutError::Busy);
+        }
+
+        let grown = draft.layout.grown(offset, length)?;
+        self.amend().layout = grown;
         Ok(())
     }
 
@@ -110,6 +127,7 @@ impl Checkpointer {
     }
 
     pub fn on_written(&mut self, cx: &Context, pages: usize) {
+        assert!(pages <= self.pages_in_flight, "a stage may have ended before its pages were written");
         self.pages_in_flight -= pages;
         self.stamp = cx.stamp();
     }
@@ -131,6 +149,7 @@ impl Checkpointer {
 
     /// Advances until the checkpoint has to wait. A new superblock also stores `scrub_position`.
     pub fn advance(&mut self, cx: &mut Context, scrub_position: u32) {
+        // Changes are logged in memory throughout the round, so that little is left to do at the cut.
         if self.next_step <= cx.now
             && !matches!(self.stage, Stage::Cutting)
             && cx.disk().unlogged_changes() >= log::CHANGES_PER_STEP
@@ -138,13 +157,10 @@ impl Checkpointer {
             cx.disk_mut().log_step();
             self.next_step = cx.now + STEP_INTERVAL;
         }
-        while match self.stage {
-            Stage::Idle => self.start_if_due(cx),
-            Stage::Cutting => self.cut(cx, scrub_position),
-            Stage::Committing { .. } => self.sync(cx) && self.continue_commit(cx),
-            Stage::FirstChecksums => self.write_first_checksums(cx),
-            Stage::SecondChecksums => self.sync(cx) && self.finish_checksums(cx),
-        } {}
+
+        while self.step(cx, scrub_position) == Step::Advanced {}
+
+        // A round may have freed a whole volume, so its pages are released in bounded steps.
         let disk = cx.disk_mut();
         disk.release_committed();
         if disk.space.has_releasable() {
@@ -152,11 +168,38 @@ impl Checkpointer {
         }
     }
 
-    fn start_if_due(&mut self, cx: &mut Context) -> bool {
-        let disk = cx.disk();
-        if disk.superblock.clean && cx.phase.is_closing() {
-            return false;
+    fn step(&mut self, cx: &mut Context, scrub_position: u32) -> Step {
+        match self.stage {
+            Stage::Idle => self.start_if_due(cx),
+            Stage::Cutting => self.cut(cx, scrub_position),
+            Stage::Committing { .. } => {
+                if self.sync(cx) {
+                    self.continue_commit(cx)
+                } else {
+                    Step::Waiting
+                }
+            }
+            Stage::FirstChecksums => self.write_first_checksums(cx),
+            Stage::SecondChecksums => {
+                if self.sync(cx) {
+                    self.finish_checksums(cx)
+                } else {
+                    Step::Waiting
+                }
+            }
         }
+    }
+
+    fn start_if_due(&mut self, cx: &mut Context) -> Step {
+        let disk = cx.disk();
+
+        // The checkpoint of a shutdown must be the last. It has left its rows in the log, and a mount takes
+        // rows only from the newest round.
+        if disk.superblock.clean && cx.phase.is_closing() {
+            return Step::Waiting;
+        }
+
+        // The cleaner changes the table without a journal entry, so an empty journal is not enough.
         let has_changes = disk.journal.applied() >= disk.superblock.tail_seq || disk.round_percent() > 0;
         self.start_by = has_changes.then(|| self.start_by.unwrap_or(cx.now + MAX_INTERVAL));
         let is_due = self.start_by.is_some_and(|time| {
@@ -165,36 +208,48 @@ impl Checkpointer {
                 || disk.journal.used() * 4 > disk.journal.capacity()
                 || disk.round_percent() >= 50
         });
+
         // A shutdown ends with a checkpoint anyway.
         let is_needed = (is_due || disk.log.has_damage() || disk.rows.has_damage())
             && (cx.phase == Phase::Running || cx.intake.is_stalled());
         if !is_needed && !self.requested {
-            return false;
+            return Step::Waiting;
         }
+
         cx.disk_mut().log.hurry_past_damage();
         self.stage = Stage::Cutting;
         self.next_step = cx.now;
-        true
+        Step::Advanced
     }
 
     /// Ends the round once the log has the exact state after the last applied batch.
-    fn cut(&mut self, cx: &mut Context, scrub_position: u32) -> bool {
+    fn cut(&mut self, cx: &mut Context, scrub_position: u32) -> Step {
+        assert!(
+            self.queue.is_empty() && self.pages_in_flight == 0,
+            "the previous round's rows must be in their pages before the log stops providing them"
+        );
+
         if cx.now < self.next_step {
-            return false;
+            return Step::Waiting;
         }
-        if !cx.disk_mut().log_step() {
+        if cx.disk_mut().log_step() == Logged::Partly {
             self.next_step = cx.now + STEP_INTERVAL;
-            return false;
+            return Step::Waiting;
         }
+
+        // The rest happens within this event, so no batch is applied between the last record and the cut.
         let next = self.draft.as_mut().expect("the drive is mounted");
         // The setting may not survive a power loss, so the next mount depends on this field to put the branches in doubt.
         next.write_through &= !cx.durability.has_volatile_cache();
         let disk = cx.disk_mut();
         let pages = disk.cut_log(next);
         if disk.log.has_overflowed {
+            // No page of this round has been written, so the last checkpoint is still intact.
             cx.fail(Failure::LogFull);
-            return false;
+            return Step::Waiting;
         }
+
+        // Batches in flight are not in the table yet, so they stay in the journal for the next round.
         let end = disk.journal.applied_end();
         next.tail = end.position;
         next.tail_seq = end.seq;
@@ -202,17 +257,23 @@ impl Checkpointer {
         next.sequence += 1;
         next.high_water = disk.space.high_water();
         next.scrub_position = scrub_position;
+
+        // Both copies can be written at once, because no superblock refers to these locations yet.
         for copy in 0..2 {
             self.queue.extend(
                 pages.iter().map(|(index, bytes)| (disk.layout.log_page(*index, copy).0, bytes.clone())),
             );
         }
         disk.on_cut();
+
+        // Even a round without log pages must wait for a flush of the writes that have completed so far.
         self.stamp = cx.stamp();
         self.start_by = None;
         self.was_requested = std::mem::take(&mut self.requested);
+
+        // The draft is copied, because amendments from now on belong to the next checkpoint.
         self.stage = Stage::Committing { next: Box::new(next.clone()), written: 0 };
-        if Bug::CheckpointUnflushed.fires() { self.continue_commit(cx) } else { true }
+        if Bug::CheckpointUnflushed.fires() { self.continue_commit(cx) } else { Step::Advanced }
     }
 
     /// Submits queued pages. Adjacent ones share a write.
@@ -238,42 +299,52 @@ impl Checkpointer {
         if self.pages_in_flight > 0 {
             return false;
         }
+
+        // An extra flush slows down the guests' writes. Unless other work waits, the next regular one will
+        // do.
         if self.requested || self.was_requested || cx.intake.guests_paused(cx.now) || is_urgent(cx) {
             cx.flusher.request_up_to(self.stamp);
         }
         cx.flusher.durable_mark() >= self.stamp
     }
 
-    fn continue_commit(&mut self, cx: &mut Context) -> bool {
+    /// Queues the next copy of the superblock, or commits the round if both are flushed.
+    fn continue_commit(&mut self, cx: &mut Context) -> Step {
         let Stage::Committing { next, written } = std::mem::take(&mut self.stage) else {
             unreachable!("a commit is in progress")
         };
+
+        // The copies are flushed one after the other, so a power loss can tear only one. Both are needed
+        // before any space is reused, because a mount falls back to either if the other goes bad.
         if written == 0 || (written == 1 && !Bug::OneSuperblock.fires()) {
             self.queue.push_back((Layout::superblock(self.first_copy ^ written), next.encode()));
             self.stage = Stage::Committing { next, written: written + 1 };
-            return true;
+            return Step::Advanced;
         }
+
+        assert!(
+            self.pages_in_flight == 0 && cx.flusher.durable_mark() >= self.stamp,
+            "a power loss could bring back a superblock whose space has been reused"
+        );
         if next.layout != cx.disk().layout {
             cx.emit(Effect::Grown(Ok(next.layout.capacity())));
         }
         let disk = cx.disk_mut();
         disk.on_committed(*next);
+
         // After a shutdown, the next mount finds the new rows in the log.
         if !disk.superblock.clean {
             self.outdated = disk.rows.take_outdated_pages(disk.round);
             self.stage = Stage::FirstChecksums;
         }
-        true
+        Step::Advanced
     }
 
     /// Starts the outdated checksum pages that are loaded, and loads further ones.
-    fn write_first_checksums(&mut self, cx: &mut Context) -> bool {
+    fn write_first_checksums(&mut self, cx: &mut Context) -> Step {
+        // A page also holds the rows of unchanged homes, so it can be rewritten only once those are verified.
         let mut waiting = std::mem::take(&mut self.loading).into_iter();
-        while let Some(page) = waiting.next().or_else(|| {
-            let has_room =
-                self.loading.len() < CHECKSUM_LOADS && self.second_copies.len() < CHECKSUM_PAGES_PER_FLUSH;
-            has_room.then(|| self.outdated.pop())?
-        }) {
+        while let Some(page) = waiting.next().or_else(|| self.take_outdated()) {
             let disk = cx.disk_mut();
             if let Some((copy, bytes)) = disk.rows.start_write(&disk.table, page, disk.round) {
                 self.queue.push_back((disk.layout.checksum_page(page, copy), bytes.clone()));
@@ -284,19 +355,35 @@ impl Checkpointer {
             }
         }
         self.submit(cx);
+
+        // These pages are updated in place. If both copies were unflushed together, a power loss could tear
+        // both, and lose the rows that are not in the log.
         if !self.loading.is_empty() || !(self.sync(cx) || Bug::ChecksumCopiesTogether.fires()) {
-            return false;
+            return Step::Waiting;
         }
         self.queue.append(&mut self.second_copies);
         self.stage = Stage::SecondChecksums;
-        true
+        Step::Advanced
     }
 
-    fn finish_checksums(&mut self, cx: &mut Context) -> bool {
+    /// Takes the next outdated checksum page, unless too many are being loaded or await their second copy.
+    fn take_outdated(&mut self) -> Option<u32> {
+        if self.loading.len() >= CHECKSUM_LOADS || self.second_copies.len() >= CHECKSUM_PAGES_PER_FLUSH {
+            return None;
+        }
+        self.outdated.pop()
+    }
+
+    fn finish_checksums(&mut self, cx: &mut Context) -> Step {
+        assert!(
+            self.queue.is_empty() && self.second_copies.is_empty(),
+            "rows would be forgotten while a copy of their page lacks them"
+        );
+
         let disk = cx.disk_mut();
         disk.rows.finish_writes(disk.round);
         self.stage = if self.outdated.is_empty() { Stage::Idle } else { Stage::FirstChecksums };
-        true
+        Step::Advanced
     }
 }
 
