@@ -120,7 +120,7 @@ impl Context {
 
     /// Returns the drive's state, unless the mount is still building it.
     pub fn replayed(&self) -> Option<&Disk> {
-        self.disk.as_ref().filter(|_| self.is_replayed)
+        if self.is_replayed { self.disk.as_ref() } else { None }
     }
 
     pub fn disk_mut(&mut self) -> &mut Disk {

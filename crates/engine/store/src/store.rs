@@ -24,7 +24,7 @@ use crate::table::rows::Loaded;
 use proto::Payload;
 
 use crate::read::{MEDIA_ERRORS, Purpose, ReadJob, Reader};
-use crate::recovery::{MountParams, OnLoss, Recovery};
+use crate::recovery::{MountParams, OnLoss, Progress, Recovery};
 use crate::replica::admin::{self, Tombstones};
 use crate::replica::deletion::Deleter;
 use crate::replica::retention;
@@ -204,7 +204,9 @@ impl Store {
             return cx.now;
         }
         let mut next = self.watchdog.deadline(cx);
-        if let Some(recovery) = self.recovery.as_ref().filter(|_| cx.phase == Phase::Mounting) {
+        if cx.phase == Phase::Mounting
+            && let Some(recovery) = &self.recovery
+        {
             return next.min(if cx.is_replayed {
                 self.checkpointer.deadline(cx)
             } else {
@@ -310,8 +312,8 @@ impl Store {
         }
         let Some(mut recovery) = self.recovery.take() else { return };
         match recovery.advance(self) {
-            Ok(false) => self.recovery = Some(recovery),
-            Ok(true) => self.on_mounted(&recovery),
+            Ok(Progress::Unfinished) => self.recovery = Some(recovery),
+            Ok(Progress::Finished) => self.on_mounted(&recovery),
             Err(failure) => self.cx.fail(failure),
         }
     }

@@ -121,11 +121,13 @@ impl Walk {
 
     /// Advances as far as the data read so far allows. Salvage may continue after `Lost` and `Unreadable`.
     pub fn step(&mut self) -> Step {
+        // All headers come first, because a later one can show that a batch needs no verification.
         if self.checks.is_none()
             && let Some(step) = self.follow_headers()
         {
             return step;
         }
+
         let Some(checks) = self.checks.as_ref().filter(|checks| !checks.is_empty()) else { return Step::End };
         let offset = checks[0].offset;
         if self.unreadable.contains(&offset) {
@@ -135,6 +137,8 @@ impl Walk {
                 Step::End
             };
         }
+
+        // The pages of a batch are mostly adjacent, so one read verifies many blocks.
         let adjacent = checks
             .iter()
             .zip(0..READ_PAGES)
@@ -151,6 +155,9 @@ impl Walk {
     /// Supplies the result of a [`Step::Read`], which is empty if the read failed.
     pub fn supply(&mut self, bytes: Payload) {
         let (offset, blocks) = self.requested;
+
+        // A failed read of several pages consumes nothing, so the next step repeats its first half. Only a
+        // page that fails on its own counts as unreadable.
         self.read_limit = if bytes.is_empty() && blocks > 1 { blocks / 2 } else { READ_PAGES };
         if bytes.is_empty() && blocks == 1 {
             self.unreadable.insert(offset);
@@ -158,7 +165,11 @@ impl Walk {
         } else if self.checks.is_none() {
             self.window.extend_from_slice(bytes.bytes());
         } else {
-            _ = bytes.bytes().chunks_exact(BLOCK).all(|page| self.judge(Some(page)) == DataVerdict::Take);
+            for page in bytes.bytes().chunks_exact(BLOCK) {
+                if self.judge(Some(page)) != DataVerdict::Take {
+                    break;
+                }
+            }
         }
     }
 
@@ -171,6 +182,7 @@ impl Walk {
         });
         let verdict = decide(DATA, [page.is_some(), matches, check.is_large]);
         if verdict != DataVerdict::Take {
+            // Later batches go too, even intact ones, because their entries may depend on this batch.
             checks.clear();
             self.links.truncate(check.link);
         }
@@ -190,17 +202,23 @@ impl Walk {
 
     /// Returns the newest batch that must be complete on the drive, given that this header was written.
     fn complete_by(&self, header: &Header) -> u64 {
+        // At most two batches are in flight, so batch n - 2 had completed when batch n was sealed. That
+        // proves that it is on the drive only if the drive has kept its power.
         let applied = header.seq.saturating_sub(MAX_BATCHES_IN_FLIGHT as u64);
         header.flushed.max(if self.crash == Crash::Process { applied } else { 0 })
     }
 
     /// Appends the headers in the window, and then searches behind them. Returns `None` once the chain has ended without a loss.
     fn follow_headers(&mut self) -> Option<Step> {
+        assert!(self.checks.is_none(), "batches behind a cut would join the chain again");
+
         loop {
             let layout = &self.superblock.layout;
             let end = self.end();
             let next = layout.batch_start(end.position);
             let position = self.search.as_ref().map_or(next, |search| search.start);
+
+            // The window must have room for the longest header. A read stops at the end of the ring.
             let unread = self.window_start + (self.window.len() / BLOCK) as u64;
             if unread < position + HEADER_PAGES_MAX as u64 {
                 self.window.drain(..self.window_index(position.min(unread)));
@@ -210,6 +228,7 @@ impl Walk {
                 );
             }
 
+            // The ring is never erased, so it also has intact headers of earlier laps and earlier mounts.
             let (pages, found) = self.header_at(position);
             let found = found.filter(|found| {
                 (found.header.position, found.header.mount_count) == (position, self.superblock.mount_count)
@@ -218,31 +237,34 @@ impl Walk {
             let is_next = position == next
                 && header.is_some_and(|header| (header.seq, header.prev) == (end.seq, end.prev));
             let link = found.and_then(|found| self.link(found, pages));
-            let outcome = match (
-                decide(
-                    CHAIN,
-                    [
-                        is_next,
-                        link.is_some(),
-                        header.is_some_and(|header| self.complete_by(&header) >= end.seq),
-                    ],
-                ),
-                link,
-            ) {
+
+            // A torn header and one that went bad after its flush look alike. Only a later header can show
+            // that the missing batch was complete, and so must not be skipped.
+            let was_complete = header.is_some_and(|header| self.complete_by(&header) >= end.seq);
+            let verdict = decide(CHAIN, [is_next, link.is_some(), was_complete]);
+            let outcome = match (verdict, link) {
                 (ChainVerdict::Take, Some(link)) => {
                     self.flushed = self.flushed.max(link.header.flushed);
                     self.links.push(link);
                     continue;
                 }
                 (ChainVerdict::End, _) => {
-                    let unreadable = (position..position + pages)
-                        .map(|position| layout.journal(position))
-                        .find(|offset| position == next && self.unreadable.contains(offset));
-                    let limit = self
-                        .search
-                        .as_ref()
-                        .filter(|_| header.is_none())
-                        .map_or(position + LOOKAHEAD_PAGES.min(layout.journal_pages), |search| search.end);
+                    // An unreadable page matters only where the chain would continue, because it may hold the
+                    // header of an acknowledged batch.
+                    let unreadable = if position == next {
+                        (position..position + pages)
+                            .map(|position| layout.journal(position))
+                            .find(|offset| self.unreadable.contains(offset))
+                    } else {
+                        None
+                    };
+
+                    // Each header that is found extends the search, because its successors know of later
+                    // flushes.
+                    let limit = match &self.search {
+                        Some(search) if header.is_none() => search.end,
+                        _ => position + LOOKAHEAD_PAGES.min(layout.journal_pages),
+                    };
                     if unreadable.is_none() && position < limit {
                         self.search = Some(position + 1..limit);
                         continue;
@@ -251,6 +273,8 @@ impl Walk {
                 }
                 _ => Some(Step::Lost),
             };
+
+            // The checks are listed after a loss too, so that salvage can use the chain up to here.
             self.checks = Some(self.list_checks());
             return outcome;
         }
@@ -259,6 +283,8 @@ impl Walk {
     fn link(&self, Decoded { header, crc, units, payload }: Decoded<'_>, pages: u64) -> Option<Link> {
         let layout = &self.superblock.layout;
         let entries = entry::parse(units, layout)?;
+
+        // The replay hands out the listed pages without further checks, so they must match the entries.
         let blocks: usize = entries.iter().map(|entry| entry::payload_blocks(&entry.raw)).sum();
         let is_valid = header.flushed < header.seq
             && payload.iter().all(|pages| pages.physical < layout.extents)
@@ -268,6 +294,9 @@ impl Walk {
 
     fn list_checks(&self) -> VecDeque<Check> {
         let mut checks = VecDeque::new();
+
+        // A wrong block in a complete batch is corruption, which a read detects and another replica repairs.
+        // Cutting the chain there would lose acknowledged writes.
         let complete = self.links.last().map_or(0, |link| self.complete_by(&link.header)).max(self.flushed);
         for (link, batch) in self.links.iter().enumerate().filter(|(_, batch)| batch.header.seq > complete) {
             let check = |page, checksum, is_large| Check {
@@ -276,6 +305,7 @@ impl Walk {
                 checksum,
                 is_large,
             };
+
             let small = batch.entries.iter().flat_map(|entry| entry::payload_checksums(&entry.raw));
             checks.extend(
                 batch
@@ -285,11 +315,13 @@ impl Walk {
                     .zip(small)
                     .map(|(page, (_, checksum))| check(page, checksum, false)),
             );
-            for Entry { raw, .. } in batch
-                .entries
-                .iter()
-                .filter(|entry| self.crash == Crash::CacheLost && entry.raw.flags == FLAG_LARGE)
-            {
+
+            // The data of a large write had completed before its entry was queued. It can be missing only if
+            // the drive has lost its cache.
+            if self.crash != Crash::CacheLost {
+                continue;
+            }
+            for Entry { raw, .. } in batch.entries.iter().filter(|entry| entry.raw.flags == FLAG_LARGE) {
                 checks.extend(
                     Pages::whole(entry::target_of(raw))
                         .iter()

@@ -53,6 +53,13 @@ impl OnLoss {
     }
 }
 
+/// Whether a mount, or a part of one, needs further steps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Progress {
+    Unfinished,
+    Finished,
+}
+
 enum Stage {
     FirstSuperblock,
     SecondSuperblock(Payload),
@@ -118,6 +125,8 @@ impl Recovery {
             _ => Payload::empty(),
         };
         store.mount_read_bytes += bytes.len() as u64;
+
+        // Up to its checkpoint, a mount has one I/O in flight at a time, so the stage identifies the result.
         let cx = &mut store.cx;
         self.stage = match std::mem::replace(&mut self.stage, Stage::Flush) {
             Stage::FirstSuperblock => {
@@ -126,10 +135,14 @@ impl Recovery {
             }
             Stage::SecondSuperblock(first) => {
                 let superblock = self.choose_superblock([first.bytes(), bytes.bytes()])?;
-                let crash = match self.may_have_lost_writes(&superblock) {
-                    true => Crash::CacheLost,
-                    false if self.params.is_same_boot(superblock.boot_id) => Crash::Process,
-                    false => Crash::Reboot,
+
+                // The kind of crash decides which batches must be complete, and which data is verified.
+                let crash = if self.may_have_lost_writes(&superblock) {
+                    Crash::CacheLost
+                } else if self.params.is_same_boot(superblock.boot_id) {
+                    Crash::Process
+                } else {
+                    Crash::Reboot
                 };
                 self.continue_walk(cx, Box::new((Walk::new(&superblock, crash), superblock)))?
             }
@@ -141,11 +154,15 @@ impl Recovery {
             Stage::Log(mut reader, links, mut slots) => {
                 let loaded = reader
                     .supply(&bytes, |position, record| load(cx.disk_mut(), &mut slots, position, record));
-                let unreadable =
-                    self.errno.filter(|_| bytes.is_empty()).map(|errno| Failure::from_io(offset, errno));
-                loaded.or_else(|position| {
-                    self.on_loss.report(unreadable.unwrap_or(Failure::TableLost(position)))
-                })?;
+                if let Err(position) = loaded {
+                    // Neither copy of the page is usable. `errno` may be left over from an earlier read,
+                    // so it is the cause only if this read has failed too.
+                    let failure = match self.errno {
+                        Some(errno) if bytes.is_empty() => Failure::from_io(offset, errno),
+                        _ => Failure::TableLost(position),
+                    };
+                    self.on_loss.report(failure)?;
+                }
                 continue_log(cx, reader, links, slots)
             }
             Stage::Flush => self.commit(store),
@@ -157,6 +174,7 @@ impl Recovery {
     fn choose_superblock(&mut self, copies: [&[u8]; 2]) -> Result<Superblock, Failure> {
         let (copy, superblock) =
             superblock::newest(copies).map_err(|failure| match (failure, self.errno) {
+                // An unreadable drive must not look like a blank one, which an operator might format.
                 (Failure::NoSuperblock, Some(errno)) => Failure::Io { errno, offset: 0 },
                 (failure, _) => failure,
             })?;
@@ -183,6 +201,8 @@ impl Recovery {
                 Step::End => break,
             }
         }
+
+        // The batches are kept for later, because they apply on top of the checkpoint in the table log.
         let (walk, superblock) = *state;
         let reader =
             LogReader::new(&superblock.layout, superblock.drive, superblock.log_tail, superblock.log_end);
@@ -191,25 +211,33 @@ impl Recovery {
         Ok(continue_log(cx, Box::new(reader), walk.links, BTreeMap::new()))
     }
 
-    /// Continues the replay if that is due. Returns true once the mount is complete.
-    pub fn advance(&mut self, store: &mut Store) -> Result<bool, Failure> {
+    /// Continues the replay if that is due, and returns the progress of the whole mount.
+    pub fn advance(&mut self, store: &mut Store) -> Result<Progress, Failure> {
         match &mut self.stage {
             Stage::Replay(replay, _) if self.on_loss == OnLoss::Skip => {
-                while replay.step(store) != Ok(true) {}
+                // A failed step has consumed the layer or batch that caused it, so this loop ends. Salvage
+                // never advances the checkpoint that `commit` prepares, and so writes nothing.
+                while replay.step(store) != Ok(Progress::Finished) {}
                 self.commit(store);
-                return Ok(true);
+                return Ok(Progress::Finished);
             }
             Stage::Replay(replay, time) if *time <= store.cx.now => {
                 *time = store.cx.now + STEP_INTERVAL;
-                if replay.step(store)? {
+                if replay.step(store)? == Progress::Finished {
+                    // After a process crash, the superblock and the batches may be only in the drive's cache.
+                    // They must be durable before anything that they have replaced is overwritten.
                     self.stage = Stage::Flush;
                     store.cx.submit(Job::Mount, IoOp::Flush);
                 }
             }
-            Stage::Checkpoint(count) => return Ok(store.cx.disk().superblock.mount_count == *count),
+            // New batches carry the new mount count, and a later mount accepts them only if the superblock
+            // has it too. The drive therefore serves only once the checkpoint is committed.
+            Stage::Checkpoint(count) if store.cx.disk().superblock.mount_count == *count => {
+                return Ok(Progress::Finished);
+            }
             _ => {}
         }
-        Ok(false)
+        Ok(Progress::Unfinished)
     }
 
     /// Returns true if completed but unflushed writes may have been lost. The cache setting of the previous
@@ -228,25 +256,36 @@ impl Recovery {
 
     /// Starts the checkpoint that records this mount.
     fn commit(&self, store: &mut Store) -> Stage {
+        assert!(!store.cx.is_replayed, "a mount must be recorded only once");
+
         let declared = store.cx.durability.is_declared_protected();
         let disk = store.cx.disk_mut();
         let mut next = disk.superblock.clone();
         let next_seq = disk.journal.next_seq();
+
+        // The doubt goes into the same superblock as the new boot id. Otherwise a second restart would find
+        // an unchanged boot id, and forget the power loss.
         if self.raises_doubt(&next, declared) && !Bug::IgnoreDoubt.fires() {
             next.doubt_at = next_seq;
         } else if next.doubt_at != 0 && Bug::ForgetDoubt.fires() {
             next.doubt_at = 0;
         }
+
+        // Only a comparison with the other replicas can show whether the drive has kept its flushed writes.
         if !next.clean && !Bug::TrustUncleanMount.fires() {
             next.unclean_at = next_seq;
         }
+
         next.clean = false;
         next.trusted &= self.params.is_same_boot(next.boot_id);
         next.boot_id = self.params.boot_id;
         next.write_through = !self.params.volatile_cache;
+
+        // Intact headers may lie beyond the end of the chain. The new count keeps them from ever joining it.
         next.mount_count += 1;
         next.add_mount(self.params.mount_id);
 
+        // The mount's own flush has covered all replayed batches.
         disk.journal.flush_to(next_seq - 1);
         disk.records.on_mounted(next.doubt_at, next.unclean_at);
         disk.space.assume_undiscarded(next.high_water);
@@ -258,6 +297,8 @@ impl Recovery {
 
     /// Announces the mount.
     pub fn finish(&self, cx: &mut Context) {
+        assert!(cx.is_replayed, "guests would read from an incomplete table");
+
         cx.phase = Phase::Running;
         let Disk { superblock, records, layout, drive, .. } = cx.disk();
         let info = MountInfo {
@@ -282,9 +323,13 @@ fn load(disk: &mut Disk, slots: &mut BTreeMap<SlotIndex, Slot>, position: u64, r
         LogRecord::Slot(number, slot) => _ = slots.insert(SlotIndex(number), slot),
         LogRecord::Layer(number, record) => {
             disk.table.load(LayerId(number), record.as_ref());
-            match record.and_then(|record| record.row).filter(|_| position >= disk.superblock.rows_from) {
-                Some(row) => disk.rows.insert(LayerId(number), row, disk.round, None),
-                None => disk.rows.remove(LayerId(number)),
+
+            // The rows of earlier rounds are in both checksum pages, and need no memory.
+            match record.and_then(|record| record.row) {
+                Some(row) if position >= disk.superblock.rows_from => {
+                    disk.rows.insert(LayerId(number), row, disk.round, None)
+                }
+                _ => disk.rows.remove(LayerId(number)),
             }
         }
     }
@@ -300,9 +345,12 @@ fn continue_log(
         read(cx, offset, blocks);
         return Stage::Log(reader, links, slots);
     }
+
+    // A damaged copy is not rewritten in place. The writer sweeps until the tail has passed its page.
     if let Some(page) = reader.damaged {
         cx.notice(Notice::BadPage { kind: MetadataKind::Log, page });
     }
+
     let disk = cx.disk_mut();
     let (replay, records) = Replay::new(links, slots, disk.layout.slots);
     disk.records = records;

@@ -8,6 +8,7 @@ use crate::format::entry::{self, Entry, FLAG_LARGE, FLAG_LAYER, KIND_SLOT, KIND_
 use crate::format::layout::{Page, Pages};
 use crate::format::slot::Slot;
 use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
+use crate::recovery::Progress;
 use crate::recovery::chain::Link;
 use crate::replica::records::{Records, Restore};
 use crate::space::markers::extents_in_window;
@@ -52,6 +53,8 @@ impl Replay {
                 let slot = SlotIndex(entry::target_of(raw));
                 changed.push(slot);
                 match (content.as_deref(), slots.entry(slot).or_default()) {
+                    // An entry without content has watermarks. They count only while the slot holds their
+                    // branch.
                     (None, Slot::Branch(record)) if record.branch == entry::key_of(raw).branch => {
                         record.watermarks.raise(Watermarks {
                             committed: entry::version_of(raw),
@@ -59,6 +62,8 @@ impl Replay {
                         });
                     }
                     (None, _) => {}
+                    // A slot's image is taken when it is queued, but watermarks when a batch is sealed. A
+                    // later image may therefore have lower watermarks.
                     (Some(Slot::Branch(new)), Slot::Branch(old)) if old.branch == new.branch => {
                         let previous = std::mem::replace(old, new.clone());
                         old.watermarks.raise(previous.watermarks);
@@ -72,6 +77,7 @@ impl Replay {
                 }
             }
         }
+
         let (restore, records) = Restore::new(slots, count);
         let replay = Replay {
             restore: Some(Box::new(restore)),
@@ -84,26 +90,32 @@ impl Replay {
         (replay, records)
     }
 
-    /// Continues to rebuild the records. Returns true once they are complete.
-    fn restore_records(&mut self, records: &mut Records) -> bool {
-        let Some(restore) = &mut self.restore else { return true };
+    /// Continues to rebuild the records.
+    fn restore_records(&mut self, records: &mut Records) -> Progress {
+        let Some(restore) = &mut self.restore else { return Progress::Finished };
         if !restore.step(records, STEP) {
-            return false;
+            return Progress::Unfinished;
         }
         self.restore = None;
-        self.changed.drain(..).for_each(|slot| records.mark_dirty(slot));
+
+        // The mount's checkpoint frees the journal, so it must log the slots that the journal has changed.
+        for slot in self.changed.drain(..) {
+            records.mark_dirty(slot);
+        }
+
         let windows = records.replicas().flat_map(|(index, replica)| {
             replica.markers.keys().map(move |(generation, number)| (index, *generation, *number))
         });
         self.windows = Vec::from_iter(windows).into_iter();
-        true
+        Progress::Finished
     }
 
-    /// Performs one step, and returns true after the last. Salvage may continue after a failure.
-    pub fn step(&mut self, store: &mut Store) -> Result<bool, Failure> {
-        if !self.restore_records(&mut store.cx.disk_mut().records) {
-            return Ok(false);
+    /// Performs one step. Salvage may continue after a failure.
+    pub fn step(&mut self, store: &mut Store) -> Result<Progress, Failure> {
+        if self.restore_records(&mut store.cx.disk_mut().records) == Progress::Unfinished {
+            return Ok(Progress::Unfinished);
         }
+
         let mut work = 0;
         while work < STEP {
             if let Some(layer) = store.cx.disk().table.next(self.next_layer, Filter::Any) {
@@ -111,16 +123,22 @@ impl Replay {
                 work += self.link(store, layer)?;
                 continue;
             }
+
+            // The entries below create layers that are linked already. The scan must not find those.
             self.next_layer = LayerId::NONE;
+
+            // The markers come from the replayed records, so they already include the journal's changes.
             if let Some((replica, generation, number)) = self.windows.next() {
                 work += SEARCH_EFFORT * load_markers(store, replica, generation, number);
                 continue;
             }
-            let Some(link) = self.links.next() else { return Ok(true) };
+
+            let Some(link) = self.links.next() else { return Ok(Progress::Finished) };
             let mut payload = link.payload.iter().flat_map(|pages| pages.iter());
             for (index, Entry { raw, .. }) in
                 link.entries.iter().enumerate().filter(|(_, entry)| !is_record(&entry.raw))
             {
+                // An entry takes its pages even if it is skipped, or the next one would get the wrong data.
                 let pages = ArrayVec::<_, 16>::from_iter(payload.by_ref().take(entry::payload_blocks(raw)));
                 self.apply(store, (link.header.seq, index), raw, &pages)?;
                 work += 2
@@ -131,39 +149,54 @@ impl Replay {
                     };
             }
         }
-        Ok(false)
+        Ok(Progress::Unfinished)
     }
 
     /// Gives a layer of the checkpoint its replica and its pages, or removes it if the replica is gone. Returns the effort.
     fn link(&self, store: &mut Store, layer: LayerId) -> Result<usize, Failure> {
         let disk = store.cx.disk_mut();
         let entry = disk.table.get(layer);
+
+        // A loaded layer has its record slot in place of a replica index. If the journal has given that slot
+        // to a new replica, the layer belongs to the deleted one.
         let slot = SlotIndex(entry.replica.0);
-        let replica = disk.records.replica_in(slot).filter(|_| !self.created_by.contains_key(&slot));
+        let replica = if self.created_by.contains_key(&slot) { None } else { disk.records.replica_in(slot) };
         if let Some(replica) = replica {
             disk.table.update_unlogged(layer, |entry| entry.replica = replica);
+
+            // Free space is not stored. It is what remains when all layers have claimed their pages.
             let home = layer.has_home().then(|| Pages::whole(layer.0));
             let loose = disk.table.loose(&entry).filter_map(|(loose, _)| loose.page.map(Pages::from));
             let has_pages = loose.chain(home).all(|pages| disk.space.claim(pages));
             let is_first = disk.newest(replica, entry.extent.into()).is_none();
             if has_pages && disk.try_link(layer) {
                 if disk.rows.new_row(layer).is_some() {
-                    // Only the newest round's rows count.
+                    // A mount takes rows only from the newest round, so the next round must log this one
+                    // again. The empty update marks the layer as changed.
                     disk.table.update(layer, |_| ());
                 }
                 store.reclaimer.add_if_empty(disk, layer);
                 return Ok(if is_first { 1 } else { SEARCH_EFFORT });
             }
         }
+
+        // The removal is logged, or a later mount could give the layer to the slot's next replica.
         disk.table.load(layer, None);
         disk.table.update(layer, |_| ());
         disk.rows.remove(layer);
-        replica.map_or(Ok(1), |_| Err(Failure::Inconsistent))
+
+        // If the replica exists, another layer has claimed the same page or the same place in the chain.
+        if replica.is_some() { Err(Failure::Inconsistent) } else { Ok(1) }
     }
 
     fn apply(&self, store: &mut Store, id: EntryId, raw: &RawRecord, pages: &[Page]) -> Result<(), Failure> {
+        assert!(self.next_layer.is_none(), "the entry could miss a layer that is not linked yet");
+
         let disk = store.cx.disk_mut();
         let key = entry::key_of(raw);
+
+        // The records are already in their final state, so the entry's replica may be gone, or may have been
+        // created anew after the entry.
         let existed = |replica: &ReplicaIndex| {
             self.created_by.get(&disk.records.replica(*replica).slot).is_none_or(|created| *created < id)
         };
@@ -171,6 +204,8 @@ impl Replay {
         else {
             return Ok(());
         };
+
+        // A freed page is not reused before the next checkpoint, so no page can be claimed twice.
         let home = (raw.flags == FLAG_LARGE).then(|| entry::target_of(raw));
         if !pages
             .iter()
@@ -181,6 +216,8 @@ impl Replay {
         {
             return Err(Failure::Inconsistent);
         }
+
+        // This stands in for admission. From here on, the entry takes the same path as before the crash.
         let layer = match raw.flags {
             FLAG_LARGE => disk.table.reserve(home, replica, key.extent, key.generation),
             FLAG_LAYER => disk.find_or_reserve(replica, key.extent, key.generation),
