@@ -299,10 +299,13 @@ impl Disk {
 
     /// Moves the blocks of `mask` from a sparse layer into another layer without copying them, and frees the sparse one.
     pub fn dissolve(&mut self, sparse: LayerId, into: LayerId, mask: u16) {
+        assert!(!sparse.has_home(), "the blocks in a home cannot change layers without a copy");
+
         let TableEntry { states, version, .. } = self.table.get(sparse);
         self.raise_version(into, version);
         self.clear_blocks(into, mask & states.present_mask() & !states.data_mask(), Presence::Zero);
         for block in blocks_in(mask & states.data_mask()) {
+            // This bypasses `Disk::set_loose`, which would free the page that the other layer takes over.
             let loose =
                 self.table.set_loose(sparse, block, None).expect("the data of a sparse layer is loose");
             self.put_data(into, loose);

@@ -8,7 +8,7 @@
 //! in [`crate::write`] and [`crate::replica`].
 
 use crate::background::bad_blocks::BadBlockReporter;
-use crate::background::cleaner::Cleaner;
+use crate::background::cleaner::{Awaits, Cleaner};
 use crate::background::damage::DamageSurvey;
 use crate::background::discard::Discarder;
 use crate::background::gc::{Deps, GarbageCollector};
@@ -292,7 +292,9 @@ impl Store {
             self.seal_batches();
         }
         let Store { cx, allocator, reader, reporter, .. } = self;
-        if cx.phase.is_mounted() && self.cleaner.advance(cx, &mut Deps { allocator, reader, reporter }) {
+        if cx.phase.is_mounted()
+            && self.cleaner.advance(cx, &mut Deps { allocator, reader, reporter }) == Awaits::Checkpoint
+        {
             self.checkpointer.request();
         }
         cx.start_flush_if_due();

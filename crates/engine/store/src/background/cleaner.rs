@@ -64,6 +64,23 @@ enum Target {
     Holes,
 }
 
+/// What the cleaner needs from the store after a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Awaits {
+    Nothing,
+    /// The remaining work is possible only once the open round is committed.
+    Checkpoint,
+}
+
+/// The outcome of examining a layer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Examined {
+    Started,
+    Skipped,
+    /// The layer's row is being loaded, so the cursor must stay on the layer.
+    AwaitsRow,
+}
+
 /// The copying of some loose blocks of one layer.
 struct Copying {
     layer: LayerId,
@@ -115,19 +132,25 @@ fn assess(cx: &Context, allocator: &Allocator) -> (Needs, u64) {
     let map_bytes = table.sparse_bytes() + table.shadow_bytes();
     let shadows = table.census().shadows;
     let unused = shadows + space.free_pages() + space.returning_pages();
+
+    // Cleaning starts late, because a block that is overwritten first never needs a copy. The number of jobs
+    // then grows with the shortage, so that guests slow down gradually.
     let for_map = jobs_between(map_bytes, limit / 8 * 7, *limit);
     let for_space = if cx.intake.lacks_pages() {
         JOBS_MAX
     } else {
         jobs_between(shadows, unused * 3 / 4, unused * 7 / 8)
     };
+
     let needs = Needs {
         shadows: shadows > 0 && for_map + for_space > 0,
         homes: table.sparse_bytes() > limit / 4 * 3 && may_add_home(cx, allocator),
         dense: table.has_dense() && (cx.intake.idle_at() <= cx.now || map_bytes > limit / 2),
         vacating: space.is_fragmented(),
     };
-    (needs, for_map.max(for_space).max(if cx.intake.guests_paused(cx.now) { 4 * JOBS_MIN } else { JOBS_MIN }))
+
+    let least = if cx.intake.guests_paused(cx.now) { 4 * JOBS_MIN } else { JOBS_MIN };
+    (needs, for_map.max(for_space).max(least))
 }
 
 impl Cleaner {
@@ -157,10 +180,13 @@ impl Cleaner {
         })
     }
 
-    /// Starts the jobs that are needed. Returns true if the cleaner can continue only after a checkpoint.
-    pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>) -> bool {
+    /// Starts the jobs that are needed.
+    pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>) -> Awaits {
+        // A shutdown cleans only if its last writes cannot be journaled otherwise.
         let is_active = cx.phase == Phase::Running || cx.intake.is_stalled();
         let (needs, jobs) = if is_active { assess(cx, deps.allocator) } else { Default::default() };
+
+        // The backoff says nothing about a different kind of work, and must stay short while writes wait.
         if std::mem::replace(&mut self.needs, needs) != needs
             || (cx.intake.is_stalled() && self.fruitless_laps > STUCK_LAPS)
         {
@@ -168,27 +194,32 @@ impl Cleaner {
             self.next_step = None;
         }
         self.next_step = self.next_step.filter(|time| *time > cx.now);
+
+        // Cleaning adds records to the round, so it stops at the same limit as writes do.
         if needs == Needs::default() || self.next_step.is_some() || cx.disk().round_percent() >= 200 {
-            return false;
+            return Awaits::Nothing;
         }
 
         let filter =
             if needs.shadows || needs.homes || needs.vacating { Filter::Mapped } else { Filter::Dense };
         for _ in 0..LAYERS_PER_STEP {
             if self.jobs.len() as u64 >= jobs {
-                return false;
+                return Awaits::Nothing;
             }
             let Some(layer) = self.next_layer(cx, filter) else {
-                return self.jobs.is_empty() && self.end_lap(cx);
+                // Whether the lap has achieved anything is known only when its last job has ended.
+                return if self.jobs.is_empty() { self.end_lap(cx) } else { Awaits::Nothing };
             };
-            if !self.examine(cx, deps, layer) {
-                return false;
+            if self.examine(cx, deps, layer) == Examined::AwaitsRow {
+                return Awaits::Nothing;
             }
+
+            // The two kinds of layer take turns, so that neither waits for a whole lap over the other.
             self.cursors[usize::from(!layer.has_home())] = Some(layer.successor());
             self.prefers_sparse = layer.has_home();
         }
         self.next_step = Some(cx.now + STEP_INTERVAL);
-        false
+        Awaits::Nothing
     }
 
     fn next_layer(&mut self, cx: &mut Context, filter: Filter) -> Option<LayerId> {
@@ -197,6 +228,8 @@ impl Cleaner {
         if vacating && !space.is_vacating() {
             space.choose_vacated();
         }
+
+        // While shadows must be settled, sparse layers get jobs only if they fill the map themselves.
         let is_wanted =
             |sparse: &bool| if *sparse { homes || !shadows } else { shadows || dense || vacating };
         [self.prefers_sparse, !self.prefers_sparse].into_iter().filter(is_wanted).find_map(|sparse| {
@@ -211,37 +244,56 @@ impl Cleaner {
         })
     }
 
-    fn end_lap(&mut self, cx: &mut Context) -> bool {
+    fn end_lap(&mut self, cx: &mut Context) -> Awaits {
+        assert!(self.jobs.is_empty(), "a running job's progress would count for the wrong lap");
+
+        // A stuck cleaner lets writes exceed the map's limit, so waiting for a checkpoint must not count as
+        // stuck.
         let awaits_checkpoint = std::mem::take(&mut self.met_uncommitted) && !self.progressed;
         self.fruitless_laps = match std::mem::take(&mut self.progressed) {
             true => 0,
             false if awaits_checkpoint => 1,
             false => (self.fruitless_laps + 1).min(DOUBLINGS_MAX),
         };
+
+        // Only a cursor that has reached its end starts over.
         self.cursors = self.cursors.map(|cursor| cursor.filter(|cursor| cursor.is_some()));
         cx.disk_mut().space.choose_vacated();
         self.next_step = Some(cx.now + Span(RETRY_INTERVAL.0 << self.fruitless_laps));
-        awaits_checkpoint && (self.needs.shadows || self.needs.homes || cx.intake.idle_at() <= cx.now)
+
+        // While guests are writing, only a shortage justifies an early checkpoint.
+        if awaits_checkpoint && (self.needs.shadows || self.needs.homes || cx.intake.idle_at() <= cx.now) {
+            Awaits::Checkpoint
+        } else {
+            Awaits::Nothing
+        }
     }
 
     /// Returns the least number of blocks with which a sparse layer gets a home. The densest ones waste the least space.
     fn density_for_homes(&self, disk: &Disk) -> usize {
+        // The last lap could not clean the densest layers, so any layer will do.
+        if self.fruitless_laps > 0 {
+            return 0;
+        }
+
+        // The threshold admits at least a sixteenth of the sparse layers, so that a lap finds enough work.
         let census = disk.table.census();
         let mut denser = 0;
         let enough = (0..=16).rfind(|density| {
             denser += census.by_density[*density];
             denser * 16 >= census.sparse_layers
         });
-        enough.filter(|_| self.fruitless_laps == 0).unwrap_or(0)
+        enough.unwrap_or(0)
     }
 
-    /// Starts a job for a layer if it needs one. Returns false if its row must be loaded first.
-    fn examine(&mut self, cx: &mut Context, deps: &mut Deps<'_>, layer: LayerId) -> bool {
+    /// Starts a job for a layer if it needs one.
+    fn examine(&mut self, cx: &mut Context, deps: &mut Deps<'_>, layer: LayerId) -> Examined {
         let disk = cx.disk();
         let entry = disk.table.get(layer);
         if entry.allocation != Allocation::Owned {
-            return true;
+            return Examined::Skipped;
         }
+
         let is_dense = self.needs.dense && entry.loose == 16;
         let loose = || disk.table.loose(&entry);
         let is_vacated = |loose: &LooseBlock| loose.page.is_some_and(|page| disk.space.is_vacated(page));
@@ -251,8 +303,11 @@ impl Cleaner {
 
         let (target, originals): (_, List<LooseBlock>) = if layer.has_home() {
             if !(self.needs.shadows || is_dense || vacates) {
-                return true;
+                return Examined::Skipped;
             }
+
+            // Settling overwrites a page of the home. A mount may still need that page until the shadow is
+            // committed, and a read or another job uses it while it is pinned.
             let is_ready = |round| disk.is_committed(round) || Bug::SettleBeforeCheckpoint.fires();
             let pinned = disk.space.pinned_mask(layer.0);
             let ready = List::from_iter(
@@ -260,16 +315,19 @@ impl Cleaner {
                     .filter(|(loose, round)| is_ready(*round) && pinned >> loose.block & 1 == 0)
                     .map(|(loose, _)| loose),
             );
+
             // Settling a part of a dense layer would leave the rest loose for good.
-            if ready.len() < if self.needs.shadows || vacates { 1 } else { 16 }
-                || disk.rows.new_row(layer).is_some()
-            {
+            let least = if self.needs.shadows || vacates { 1 } else { 16 };
+            // Memory holds one new row per home, so that row must reach its page before it changes again.
+            if ready.len() < least || disk.rows.new_row(layer).is_some() {
                 self.met_uncommitted = true;
-                return true;
+                return Examined::Skipped;
             }
+
+            // The new row also has the checksums of the blocks that stay as they are.
             let Some(row) = disk.rows.get(&disk.table, layer) else {
                 cx.load_checksums(page_of(layer), true);
-                return false;
+                return Examined::AwaitsRow;
             };
             (Target::Home(row), ready)
         } else if wants_home
@@ -289,11 +347,13 @@ impl Cleaner {
         } else if vacates {
             (Target::Holes, loose().map(|(loose, _)| loose).filter(is_vacated).collect())
         } else {
+            // A checkpoint releases the freed pages, and may so provide the missing whole extent.
             self.met_uncommitted |= wants_home && !disk.space.has_whole() && disk.space.returning_pages() > 0;
-            return true;
+            return Examined::Skipped;
         };
+
         self.start(cx, deps, layer, target, &originals);
-        true
+        Examined::Started
     }
 
     fn start(
@@ -304,6 +364,12 @@ impl Cleaner {
         target: Target,
         originals: &[LooseBlock],
     ) {
+        assert_eq!(
+            layer.has_home(),
+            matches!(target, Target::Home(_)),
+            "shadows must go to their own home, and a sparse layer has none"
+        );
+
         let disk = cx.disk_mut();
         let mut job = Copying { layer, target, blocks: List::new(), failed: 0, writes_in_flight: 0 };
         let mut resolved = List::from([ResolvedBlock::ABSENT; 16]);
@@ -313,12 +379,21 @@ impl Cleaner {
                 Target::NewHome(home) => Some(home.page(original.block)),
                 Target::Holes => disk.space.take_hole(),
             };
+
+            // If the holes run out, the remaining blocks wait for a later lap.
             let Some(copy) = copy else { break };
-            original.page.into_iter().chain([copy]).for_each(|page| disk.space.pin(page));
+
+            // A guest may free either page during the job. If the original were reused, a newer block could
+            // pass for it. If the copy's page were, this job would overwrite the new owner's data.
+            if let Some(page) = original.page {
+                disk.space.pin(page);
+            }
+            disk.space.pin(copy);
             resolved[original.block as usize] =
                 disk.lookup_in(layer, original.block).expect("a loose block holds data");
             job.blocks.push((original, copy));
         }
+
         let key = self.jobs.insert(job);
         if let Some(read) =
             deps.reader.start(cx, deps.reporter, ReadJob::new(Purpose::Clean(key), 0, resolved))
@@ -332,18 +407,26 @@ impl Cleaner {
         let gives_up =
             self.failing_since.is_some_and(|since| since + GIVE_UP_AFTER <= cx.now) && cx.intake.is_stalled();
         let job = &mut self.jobs[key];
+        assert_eq!(job.writes_in_flight, 0, "a second read would lose count of the job's writes");
+
         let mut copies = List::new();
         for (original, copy) in &job.blocks {
             match &read.blocks()[original.block as usize].bytes {
                 Some(bytes) => copies.push((*copy, bytes.clone())),
-                None => job.failed |= u16::from(original.page.is_some() && !gives_up) << original.block,
+                // A bad block stays loose until it is repaired.
+                None if original.page.is_some() && !gives_up => job.failed |= 1 << original.block,
+                // Only the checksum moves, so reads still detect that the data is missing.
+                None => {}
             }
         }
         if job.failed != 0 {
             self.failing_since.get_or_insert(cx.now);
         }
+
         self.cleaned_bytes += (copies.len() * BLOCK) as u64;
         cx.flusher.add_dirty_bytes((copies.len() * BLOCK) as u64);
+
+        // The extra count, which is taken back at once, also finishes a job that has nothing to write.
         job.writes_in_flight = 1 + cx.write_pages(copies, || Job::Clean(key), false);
         self.on_written(cx, key);
     }
@@ -354,27 +437,42 @@ impl Cleaner {
         if self.jobs[key].writes_in_flight > 0 {
             return;
         }
+
         let Copying { layer, target, mut blocks, failed, .. } = self.jobs.remove(key);
         let is_replaceable = is_replaceable(cx, layer);
         let disk = cx.disk_mut();
         let entry = disk.table.get(layer);
+
+        // The job held no lock, so a block may have been overwritten or freed meanwhile. Its copy would then
+        // bring the old data back.
         blocks.retain(|(original, copy)| {
-            original.page.into_iter().chain([*copy]).for_each(|page| disk.space.unpin(page));
+            if let Some(page) = original.page {
+                disk.space.unpin(page);
+            }
+            disk.space.unpin(*copy);
+
             let current = disk.table.loose_block(&entry, original.block);
             let is_valid = failed >> original.block & 1 == 0
                 && current.is_some_and(|current| current == *original || Bug::SettleOverNewer.fires());
             if !is_valid && matches!(target, Target::Holes) {
+                // No checkpoint refers to this copy, so its page can be reused at once.
                 disk.space.release((*copy).into());
             }
             is_valid
         });
+
+        // The copies need no flush yet. A mount uses the originals until the next checkpoint, which flushes
+        // first.
         let originals = blocks.iter().map(|(original, _)| *original);
         match target {
             Target::NewHome(home) if !is_replaceable => return disk.unreserve(home),
             Target::NewHome(home) => {
+                // All current blocks become shadows of the new home. Those without a valid copy remain so.
                 disk.absorb(home, layer);
                 disk.settle(home, [0; 16], None, originals);
-                self.empty_homes.extend((!disk.has_data(home)).then_some(home));
+                if !disk.has_data(home) {
+                    self.empty_homes.push(home);
+                }
             }
             _ if blocks.is_empty() => return,
             Target::Home(row) => disk.settle(layer, row, Some(entry.digest), originals),
@@ -384,6 +482,7 @@ impl Cleaner {
                 }
             }
         }
+
         self.progressed = true;
         self.failing_since = None;
     }

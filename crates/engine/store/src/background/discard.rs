@@ -52,7 +52,11 @@ impl Discarder {
 
     /// Starts the next batch if it is due. If no extent is old enough, starts the delay for the newer ones.
     pub fn advance(&mut self, cx: &mut Context, allocator: &Allocator) {
-        let Some(policy) = self.policy.filter(|_| self.deadline(cx) <= cx.now) else { return };
+        let Some(policy) = self.policy else { return };
+        if cx.now < self.deadline(cx) {
+            return;
+        }
+
         if cx.disk_mut().space.age_undiscarded() {
             self.next_at = cx.now + policy.delay;
             return;
