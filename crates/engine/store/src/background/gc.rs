@@ -17,7 +17,7 @@
 //! - A drop entry follows the retention list that justifies it in the journal.
 
 use crate::background::bad_blocks::BadBlockReporter;
-use crate::background::merge::{MergePlan, move_markers};
+use crate::background::merge::{MergeOutcome, MergePlan, move_markers};
 use crate::background::schedule::GcSchedule;
 use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
@@ -137,18 +137,22 @@ impl GarbageCollector {
     }
 
     pub fn on_drop_applied(&mut self) {
+        assert!(self.drops_in_flight > 0, "an uncounted drop would stop the collector for good");
         self.drops_in_flight -= 1;
     }
 
     /// Continues a merge whose blocks have been read.
     pub fn on_merge_read(&mut self, cx: &mut Context, job: &ReadJob) {
         let Purpose::Merge(merge) = job.purpose() else { unreachable!("the job belongs to a merge") };
-        if !merge.queue_entry(cx, job) {
+        assert!(self.merges_in_flight > 0, "an uncounted merge would stop all further ones");
+
+        if merge.queue_entry(cx, job) == MergeOutcome::Abandoned {
             self.merges_in_flight -= 1;
         }
     }
 
     pub fn on_merge_applied(&mut self, seq: u64) {
+        assert!(self.merges_in_flight > 0, "an uncounted merge would stop all further ones");
         self.merges_in_flight -= 1;
         self.last_merge_seq = seq;
     }
@@ -166,6 +170,8 @@ impl GarbageCollector {
         if !self.has_scheduled() {
             self.next_step = now + STEP_INTERVAL;
         }
+
+        // A branch may have thousands of replicas, so they are looked up later, in bounded steps.
         let last = if Bug::LateListFrees.is_enabled() { Generation(u32::MAX) } else { *generations.end() };
         self.scans.push_back(Scan {
             next: (branch, *generations.start(), ReplicaIndex(0)),
@@ -188,13 +194,19 @@ impl GarbageCollector {
         if !records.is_live(replica) {
             return;
         }
+
+        // No merge was held up if nothing is sealed, or if a view separates the sealed generations from the
+        // rest.
         let branch = records.branch_of(replica);
         let first = branch.record.retention.first_unsealed;
         if first <= Generation::FIRST || branch.retained.contains(Generation(first.0 - 1)) {
             return;
         }
+
         let Replica { gc_schedule, index, .. } = records.replica_mut(replica);
-        index.levels().generations(first).for_each(|generation| gc_schedule.insert_generation(generation));
+        for generation in index.levels().generations(first) {
+            gc_schedule.insert_generation(generation);
+        }
         self.enqueue(cx, replica, STEP_INTERVAL);
     }
 
@@ -206,6 +218,7 @@ impl GarbageCollector {
         if !disk.records.is_live(replica) {
             return;
         }
+
         // A sealed generation's view may have been withdrawn, so the entry itself may be garbage too.
         let list = disk.records.branch_of(replica).record.retention;
         if generation < list.first_unsealed
@@ -227,6 +240,7 @@ impl GarbageCollector {
     }
 
     fn enqueue(&mut self, cx: &mut Context, replica: ReplicaIndex, delay: Span) {
+        // Only the first work sets the timer. Otherwise a stream of writes would postpone the step forever.
         if !self.has_scheduled() {
             self.next_step = cx.now + delay;
         }
@@ -241,28 +255,41 @@ impl GarbageCollector {
         if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
+
+        // Further entries would only lengthen the queue in front of the guests' writes. The skipped step
+        // might have found garbage, so requests for space should keep waiting.
         if self.drops_in_flight >= MAX_DROPS_IN_FLIGHT || cx.disk().awaits_checkpoint() {
             self.next_step = cx.now + STEP_INTERVAL;
             self.expects_garbage = true;
             return;
         }
+
         self.met_busy_extent = false;
         self.met_merge_limit = false;
         let mut remaining = EFFORT_PER_STEP;
         self.advance_scans(cx, &mut remaining);
+
         // Visit each replica at most once, because postponed extents are rescheduled immediately.
         for _ in 0..self.queue.len() {
-            let Some(replica) = self.queue.front().copied().filter(|_| remaining > 0) else { break };
+            if remaining == 0 {
+                break;
+            }
+
+            // The replica stays queued during its turn, so that rescheduling a level does not add it again.
+            let Some(replica) = self.queue.front().copied() else { break };
             self.collect(cx, deps, replica, &mut remaining);
             self.queue.pop_front();
             if let Some(Replica { gc_schedule, .. }) = cx.disk_mut().records.try_replica_mut(replica) {
                 gc_schedule.queued = !gc_schedule.is_empty();
-                self.queue.extend(gc_schedule.queued.then_some(replica));
+                if gc_schedule.queued {
+                    self.queue.push_back(replica);
+                }
             }
             if self.drops_in_flight >= MAX_DROPS_IN_FLIGHT {
                 break;
             }
         }
+
         // One busy extent must not slow down the merges of the others.
         let delay = if self.met_merge_limit || self.met_busy_extent && self.merges_in_flight > 0 {
             MERGE_INTERVAL
@@ -302,16 +329,21 @@ impl GarbageCollector {
             }
             return;
         }
+
         let head_is_view = records.branch_of(replica).head_is_view();
         if cx.backlog.contains(cx.disk().records.replica(replica).record.branch) {
             // The list that would justify a drop may not be in the journal yet.
             return;
         }
+
+        // Entries are queued only at the end, so that one covers many extents. Their effort is set aside as
+        // the findings grow.
         let mut findings = Findings::default();
         while *effort > findings.effort() {
             let Disk { records, table, .. } = cx.disk_mut();
             let Replica { gc_schedule, index, .. } = records.replica_mut(replica);
             let Some((generation, extent)) = gc_schedule.take(index) else { break };
+
             // The head sees the only layer of a chain.
             let is_needed = table.walk(index.get(extent)).next().is_some_and(|(_, newest)| {
                 head_is_view && newest.older.is_none() && newest.states.present_mask() != 0
@@ -324,6 +356,7 @@ impl GarbageCollector {
                 self.merge(cx, deps, plan, &mut findings);
             }
         }
+
         *effort = effort.saturating_sub(findings.effort());
         self.queue_entries(cx, deps.allocator, replica, findings);
     }
@@ -338,9 +371,12 @@ impl GarbageCollector {
         findings: &mut Findings,
     ) -> Option<MergePlan> {
         let level = cx.disk().level(replica, extent, generation);
+
+        // With no view in between, this level may hide the next older one or take over its blocks.
         if let Some(older) = cx.disk().exposed_generation(level.older, generation) {
             self.schedule(cx, replica, older, extent);
         }
+
         let mut has_garbage = false;
         let mut has_remainder = false;
         for layer in [level.layer, level.marker].into_iter().filter(|layer| layer.is_some()) {
@@ -362,10 +398,12 @@ impl GarbageCollector {
                 findings.drops.entry((generation, extent / DROP_EXTENTS)).or_default().push(extent);
             }
         }
+
         if !has_remainder {
             return None;
         }
         if has_garbage {
+            // A merge can be planned only once the level's garbage is gone.
             self.postpone(cx, replica, generation, extent);
             return None;
         }
@@ -377,6 +415,7 @@ impl GarbageCollector {
         let MergePlan { replica, extent, source, target, .. } = plan;
         let generations = (source.generation, target.generation);
         self.expects_garbage = true;
+
         if cx.disk().is_garbage(extent, target.layer) {
             // The target's drop may be among the findings, and would take the merged blocks with it.
             self.schedule(cx, replica, target.generation, extent);
@@ -392,6 +431,7 @@ impl GarbageCollector {
         } else if !plan.copies() {
             findings.merges.entry((generations, extent / DROP_EXTENTS)).or_default().push(extent);
         } else if self.has_merge_capacity(cx, deps.allocator, &plan) {
+            // The merge is counted first, because a read that needs no I/O finishes at once.
             self.merges_in_flight += 1;
             let job = plan.lock_and_prepare_read(cx);
             if let Some(job) = deps.reader.start(cx, deps.reporter, job) {
@@ -414,19 +454,25 @@ impl GarbageCollector {
             if cx.queue_drop(replica, generation, &extents, Completion::Collected) {
                 self.drops_in_flight += 1;
             } else {
-                extents.iter().for_each(|extent| self.postpone(cx, replica, generation, *extent));
+                // A drop locks the whole span of its group, so one busy extent holds up all of them.
+                for extent in extents {
+                    self.postpone(cx, replica, generation, extent);
+                }
             }
         }
+
         for (((source, target), _), extents) in findings.merges {
             cx.queue_merge(replica, source, target, &extents);
             self.drops_in_flight += 1;
         }
+
         for (((source, target), _), extents) in findings.moved_markers {
             // A marker that finds no room stays where it is, which costs no extent.
             if allocator.can_add_markers(cx, replica, target, &extents) {
                 move_markers(cx, replica, source, target, &extents);
             }
         }
+
         for ((generation, _), extents) in findings.cleared_markers {
             cx.clear_markers(replica, generation, &extents);
         }
@@ -463,9 +509,12 @@ impl Disk {
         let TableEntry { replica, generation, .. } = self.table.get(layer);
         let branch = self.records.branch_of(replica);
         let list = branch.record.retention;
+
         // Later views see only a subset of what the oldest view that includes this generation sees.
         let oldest_view = branch.oldest_view(generation);
         let is_hidden = |view| self.visible_mask(extent, layer, view) == 0;
+
+        // An unsealed generation may belong to a snapshot that this drive has not heard of yet.
         if generation >= list.first_unsealed {
             return Bug::LateListFrees.fires_if(|| branch.has_list() && oldest_view.is_none_or(is_hidden));
         }

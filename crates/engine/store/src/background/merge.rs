@@ -50,6 +50,15 @@ pub(crate) struct Merge {
     lock: LockId,
 }
 
+/// What has become of a copying merge after its read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MergeOutcome {
+    /// Its entry is queued, and holds the lock until it is applied.
+    Queued,
+    /// A block is bad, the replica is gone or the store has stopped. The extent is unchanged and unlocked.
+    Abandoned,
+}
+
 /// Gives `extents` a marker in generation `target`, which turns their markers in `source` into garbage.
 pub(crate) fn move_markers(
     cx: &mut Context,
@@ -75,12 +84,19 @@ impl MergePlan {
     ) -> Option<MergePlan> {
         let disk = cx.disk();
         let branch = disk.records.branch_of(replica);
-        let list = branch.has_list().then_some(branch.record.retention)?;
+
+        // Without a list, any generation may be a snapshot.
+        if !branch.has_list() {
+            return None;
+        }
+        let list = branch.record.retention;
+
         // The head is no target if the branch is unnamed, because then it is not a view. It is no target
         // during a resync either, because fetched blocks must stay distinguishable from the previous content.
         let into_head = list.has_volume && disk.records.replica(replica).attempt.is_none();
         let newest = if into_head { list.head } else { Generation(list.first_unsealed.0 - 1) };
         let (_, newer) = disk.table.walk(source.newer).next()?;
+
         // A target with a marker already hides the whole source.
         if newer.generation > newest
             || branch.has_view_between(source.generation, newer.generation)
@@ -90,6 +106,7 @@ impl MergePlan {
             return None;
         }
         let target = disk.level(replica, extent, newer.generation);
+
         // Skip the blocks that even newer generations hide. Such a block may be corrupt, and the other
         // replicas may have freed it, so it could never be repaired.
         let wanted = match branch.retained.at_or_above(source.generation).or(into_head.then_some(newest)) {
@@ -100,6 +117,7 @@ impl MergePlan {
         let missing = !disk.present_mask(target.layer);
         let blocks = missing & wanted;
         let target_is_writable = target.generation >= list.first_unsealed;
+
         // A marker moves only after the blocks, which it would otherwise hide. It occupies no extent, so
         // it may stay below a writable generation.
         let marker_can_move = || {
@@ -146,6 +164,10 @@ impl MergePlan {
 
     /// Locks the extent, and returns the job that reads the blocks to copy.
     pub fn lock_and_prepare_read(self, cx: &mut Context) -> ReadJob {
+        assert!(self.copies(), "a merge entry would combine these layers without any I/O");
+
+        // The plan names the blocks that the target lacks now. If a guest could write one of them during the
+        // read, the merge would replace it with the source's older data.
         let lock = cx.intake.lock(ExtentRange::single(self.replica, self.extent));
         let disk = cx.disk();
         let blocks = (0..BLOCKS_PER_EXTENT).map(|block| match self.blocks >> block & 1 {
@@ -159,9 +181,8 @@ impl MergePlan {
 }
 
 impl Merge {
-    /// Queues the entry that adds the blocks read by `job` to the target. If a block is bad or the replica
-    /// is gone, unlocks the extent and returns false instead.
-    pub fn queue_entry(&self, cx: &mut Context, job: &ReadJob) -> bool {
+    /// Queues the entry that adds the blocks read by `job` to the target, if the merge is still possible.
+    pub fn queue_entry(&self, cx: &mut Context, job: &ReadJob) -> MergeOutcome {
         let MergePlan { replica, extent, target, .. } = self.plan;
         let disk = cx.disk();
         let live = disk.records.is_live(replica)
@@ -169,8 +190,9 @@ impl Merge {
         if !live || !cx.phase.is_mounted() || job.blocks().iter().any(|block| block.state == BlockState::Bad)
         {
             cx.intake.unlock(Some(self.lock));
-            return false;
+            return MergeOutcome::Abandoned;
         }
+
         let mut masks = FetchMasks::default();
         let mut checksums = [Checksum(0); 16];
         for (index, block) in job.blocks().iter().enumerate() {
@@ -183,11 +205,14 @@ impl Merge {
                 _ => {}
             }
         }
+
+        // The source stays until the collector finds it hidden. Its drop then follows this entry in the
+        // journal, so no crash can lose both copies of a block.
         let key = disk.extent_key(replica, extent, disk.table.get(target.layer).generation);
         let raw = entry::fetch(&key, self.source_version.max(disk.version(target.layer)), masks, &checksums);
         let payload = (masks.data != 0).then(|| job.payload(masks.data.count_ones() as usize));
         let op = cx.data_op(Source(0), raw, payload, replica, target.layer);
         cx.queue_data(Op { completion: Completion::Merged, lock: Some(self.lock), ..op });
-        true
+        MergeOutcome::Queued
     }
 }

@@ -121,6 +121,7 @@ impl Reclaimer {
         if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
+
         let out_of_space = cx.disk().free_extents() <= allocator.committed(cx.now);
         // Extents are grouped so that one drop entry can free each group.
         let mut groups: BTreeMap<(ReplicaIndex, Generation, u32, Verdict), Vec<u32>> = BTreeMap::new();
@@ -128,6 +129,7 @@ impl Reclaimer {
         let count = self.due.min(CANDIDATES_PER_STEP);
         self.due -= count;
         self.next_step = cx.now + STEP_INTERVAL;
+
         for _ in 0..count {
             let Some(candidate) = self.queue.pop_front() else { break };
             self.queued.remove(&candidate);
@@ -148,6 +150,7 @@ impl Reclaimer {
                 }
             }
         }
+
         for ((replica, generation, _, verdict), mut extents) in groups {
             extents.sort_unstable();
             extents.dedup();
@@ -158,9 +161,12 @@ impl Reclaimer {
             if !queued {
                 // The range is locked or there is no room for markers. Try again after the next flush.
                 let retry = extents.iter().filter_map(|extent| cx.disk().find(replica, *extent, generation));
-                retry.for_each(|candidate| self.push(Candidate::Extent(candidate)));
+                for layer in retry {
+                    self.push(Candidate::Extent(layer));
+                }
             }
         }
+
         for (replica, list) in markers {
             if cx.disk().records.replica(replica).pending_marker_changes > 0 {
                 // A conversion above may depend on one of these markers, so the verdicts are out of date.
@@ -187,11 +193,15 @@ fn convert_to_markers(
     {
         return false;
     }
+
+    // The markers precede the drop in the journal. In the other order, a crash between the two would expose
+    // the data that the zeroes hide.
     let disk = cx.disk();
     let versions =
         extents.iter().filter_map(|extent| Some(disk.version(disk.find(replica, *extent, generation)?)));
     cx.set_markers(replica, generation, extents, versions.max().unwrap_or(Version::ZERO), true);
-    cx.queue_drop(replica, generation, extents, Completion::None);
+    let is_queued = cx.queue_drop(replica, generation, extents, Completion::None);
+    assert!(is_queued, "the range was unlocked, and no later step would free these layers");
     true
 }
 
@@ -205,10 +215,13 @@ fn examine(cx: &Context, extent: u32, candidate: LayerId, out_of_space: bool) ->
     if !exists || entry.states.any_data() || !disk.records.is_live(entry.replica) {
         return Verdict::Keep;
     }
+
+    // The table does not show queued changes yet, so a verdict would rest on an outdated state.
     let replica = disk.records.replica(entry.replica);
     if cx.intake.has_pending_write(candidate) || replica.pending_marker_changes > 0 {
         return Verdict::Later;
     }
+
     let all_zero = entry.states == States::ALL_ZERO;
     // Zero blocks hide older data. Absent blocks do not.
     let hides = entry.states.any_zero() && (disk.has_parent(entry.replica) || entry.older.is_some());
@@ -222,6 +235,9 @@ fn examine(cx: &Context, extent: u32, candidate: LayerId, out_of_space: bool) ->
             (false, true, false) => Verdict::Later,
         };
     }
+
+    // The entry hides nothing, but it is the only evidence of its discard. A fence must be able to report
+    // that until the discard is durable on all replicas.
     if replica.attempt.is_some() {
         Verdict::Later
     } else if entry.version <= disk.records.branch_of(entry.replica).stored_durable {
