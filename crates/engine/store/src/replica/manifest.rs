@@ -120,9 +120,13 @@ impl Lister<'_> {
             let Some(view) = self.views.at_or_above(entry.generation).map(View::At).or(head) else { break };
             overlay.add(layer, zeroes_hide);
             blocks |= entry.states.present_mask();
+
+            // A view gets one entry, after the last of its layers.
             if layers.peek().is_some_and(|(_, next)| next.generation <= newest_generation(view)) {
                 continue;
             }
+
+            // The digest of a full home is the hash of its extent, which saves loading the row.
             let (hash, version) = if entry.states.data_mask() == u16::MAX && entry.loose == 0 {
                 (entry.digest, entry.version)
             } else {

@@ -28,13 +28,18 @@ impl Collected {
     /// Returns the checksums of a layer's data blocks. They are meaningless if the row is then missing.
     pub fn checksums(&mut self, disk: &Disk, layer: LayerId) -> Row {
         let entry = disk.table.get(layer);
+
+        // Loose blocks have their checksums in the map, so the row is needed only for data in the home.
         let uses_home = entry.states.data_mask().count_ones() > entry.loose.into();
-        let mut row = uses_home.then(|| self.row(disk, layer)).flatten().unwrap_or_default();
-        disk.table.loose(&entry).for_each(|(loose, _)| row[loose.block as usize] = loose.checksum);
+        let mut row = if uses_home { self.row(disk, layer).unwrap_or_default() } else { Row::default() };
+        for (loose, _) in disk.table.loose(&entry) {
+            row[loose.block as usize] = loose.checksum;
+        }
         row
     }
 
     fn row(&mut self, disk: &Disk, layer: LayerId) -> Option<Row> {
+        // The layer may change while the request waits. A row that is kept by its digest cannot be outdated.
         let digest = disk.table.get(layer).digest;
         let row = self.by_digest.get(&digest).copied().or_else(|| disk.rows.get(&disk.table, layer));
         match row {
@@ -61,6 +66,8 @@ impl Collected {
             {
                 cx.load_checksums(page_of(layer), false);
                 loads += 1;
+
+                // This load also brings the other missing rows of the page.
                 from = extents_of(page_of(layer)).end;
             }
         }
@@ -87,7 +94,9 @@ impl WaitingRoom {
 
     /// Returns the requests that are complete now that a page has been loaded.
     pub fn take_ready(&mut self, cx: &mut Context) -> Vec<(Postponed, Collected)> {
-        self.requests.iter_mut().for_each(|(_, rows)| rows.advance(cx));
+        for (_, rows) in &mut self.requests {
+            rows.advance(cx);
+        }
         self.requests.extract_if(.., |(_, rows)| rows.is_complete()).collect()
     }
 

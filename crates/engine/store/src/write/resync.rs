@@ -40,6 +40,9 @@ impl Store {
         if Bug::ClaimMissedViews.fires_if(|| sealed > complete) {
             complete = sealed;
         }
+
+        // The record says which views the replica once had. After a crash, the drive may have lost some of
+        // their writes, and a resync that skipped those views would never restore them.
         if (branch.uncompared || branch.in_doubt) && !Bug::ClaimUncomparedViews.fires_if(|| complete.0 > 0) {
             complete = Generation(0);
         }
@@ -64,6 +67,9 @@ impl Store {
         let cx = &mut self.cx;
         let FetchedExtent { source, extent, generation, .. } = fetched;
         let disk = cx.disk();
+
+        // Only the current attempt knows which blocks the session has written since it began. A fetch of an
+        // earlier attempt could overwrite them.
         let replica =
             disk.records.replica_index(fetched.branch, fetched.chunk).ok_or(Refusal::UnknownReplica)?;
         let attempt = disk.records.replica(replica).attempt.as_ref().ok_or(Refusal::ResyncAborted)?;
@@ -71,19 +77,26 @@ impl Store {
         if (attempt.number, epoch, attempt.source) != (fetched.attempt, fetched.epoch, source) {
             return Err(Refusal::ResyncAborted);
         }
+
+        // A large write enters `attempt.written` only when its entry is queued, so the masks below would miss
+        // one that still holds its lock.
         let range = ExtentRange::single(replica, extent);
         if cx.intake.conflicts(&range) {
             cx.intake.block(BlockedRequest::Fetch(fetched), range);
             return Ok(());
         }
+
         let (mut masks, checksums) = decode(cx.cluster, disk, replica, &fetched)?;
         // Since the manifests were compared, the source may have freed the previous view and with it the
         // zeroes that hid that view. Here the view still exists, so such absent blocks must become zeroes.
         let hidden = present_in(disk, replica, extent, fetched.previous_view, masks.absent & fetched.blocks);
+
         // Writes since the attempt began belong to the head, so they do not affect fetches of older views.
         let newer = if generation == attempt.generation { attempt.written.of_extent(extent) } else { 0 };
         let overwrites = newer != 0 && (Bug::FetchOverNewer.fires() || Bug::ReplayFetchOverNewer.fires());
         let kept = !fetched.blocks | if overwrites { 0 } else { newer };
+
+        // Inherited blocks become absent in this generation, so that the previous view shows through.
         let inherited = inherited(cx, replica, &fetched, &checksums, &mut rows) & !kept;
         let payload = without_blocks(&fetched.payload, masks.data, kept | inherited);
         masks = FetchMasks {
@@ -95,6 +108,9 @@ impl Store {
                 & !kept
                 & !already_present(disk, replica, &fetched, masks.bad, &checksums, &mut rows),
         };
+
+        // The comparisons above are meaningless if a row was missing. Nothing has changed yet, so the fetch
+        // starts over once the rows are loaded, and then also sees the writes that have arrived meanwhile.
         if !rows.is_complete() {
             self.waiting.add(cx, Postponed::Fetch(fetched), rows);
             return Ok(());
@@ -111,9 +127,16 @@ impl Store {
         checksums: Checksums,
         payload: Option<Payload>,
     ) -> Result<(), Refusal> {
+        assert_eq!(
+            [masks.data, masks.zero, masks.absent, masks.bad].into_iter().map(u16::count_ones).sum::<u32>(),
+            masks.all().count_ones(),
+            "a mount would reject an entry that gives a block two states"
+        );
+
         let Store { cx, allocator, .. } = self;
         let FetchedExtent { token, source, extent, generation, .. } = fetched;
         let key = cx.disk().extent_key(replica, extent, generation);
+
         // A full extent of data becomes a large write. It hides all older blocks, so none need clearing.
         if masks.data == u16::MAX
             && let Some(layer) = allocator.reserve_home(cx, replica, extent, generation, Budget::Spare)
@@ -123,13 +146,23 @@ impl Store {
             cx.start_large_write(source, layer, &record, fetched.payload, completion);
             return Ok(());
         }
+
+        // This is the only step that can be refused, so it precedes the entries that remove blocks.
         let layer = choose_extent(cx, allocator, replica, &fetched, masks)?;
+        assert!(
+            layer.is_some() || masks.data | masks.bad == 0,
+            "fetched blocks without a layer would be lost"
+        );
+
         if masks.absent != 0 {
             clear_intermediate_generations(cx, replica, &fetched, masks.absent);
             // This generation's own zero marker must not show through the absent blocks either. Its other
             // blocks are fetched now, or were written during the attempt and so have a layer.
             cx.clear_markers(replica, generation, &[extent]);
         }
+
+        // The entry is queued even if it stores nothing, because its completion reports that the entries
+        // above have been applied.
         let stored = std::array::from_fn(|block| {
             if (masks.data | masks.bad) >> block & 1 == 1 { checksums[block] } else { Checksum(0) }
         });
@@ -154,11 +187,13 @@ fn decode(
     {
         return Err(Refusal::Invalid);
     }
+
     let mut masks = FetchMasks::default();
     let mut checksums = [Checksum(0); 16];
     // The checksums of bad blocks follow those of the data blocks.
     let mut next_data = 0;
     let mut next_bad = fetched.payload.blocks();
+    // The runs reach from the first requested block to the last, including any gaps in the mask.
     let mut block = fetched.blocks.trailing_zeros() as usize;
     for state in fetched.runs.iter().flat_map(|run| (0..run.count).map(|_| run.state)) {
         let checksum = checksums.get_mut(block).ok_or(Refusal::Invalid)?;
@@ -184,6 +219,8 @@ fn decode(
         }
         block += 1;
     }
+
+    // A short response would leave old blocks on the target, although the extent counts as copied.
     let end = checksums.len() - fetched.blocks.leading_zeros() as usize;
     let complete = block == end && next_data == fetched.payload.blocks();
     if complete { Ok((masks, checksums)) } else { Err(Refusal::Invalid) }
@@ -234,12 +271,16 @@ fn inherited(
     if fetched.blocks != u16::MAX || !fetched.runs.iter().any(is_old) || fetched.runs.iter().all(is_old) {
         return 0;
     }
+
     // The previous view is finished, so only the layers above it can still change.
     let is_changing = disk.records.replica(replica).pending_marker_changes > 0
         || layers_since_previous_view(disk, replica, fetched).any(|layer| cx.intake.has_pending_write(layer));
     if is_changing {
         return 0;
     }
+
+    // Equal generations do not prove equal content, so the checksums must match too. A local block that is
+    // known to be bad is no substitute for the fetched one.
     let is_inherited = |&(block, run): &(u32, &Run)| {
         let local =
             disk.lookup(replica, fetched.extent * BLOCKS_PER_EXTENT + block, View::At(fetched.generation));
@@ -277,25 +318,30 @@ fn choose_extent(
     let disk = cx.disk();
     let extent = fetched.extent;
     let generation = fetched.generation;
+
     if let Some(layer) = disk.find(replica, extent, generation) {
         let fits = disk.has_room_in(Some(layer), masks.data | masks.bad) || allocator.has_spare(cx);
-        return fits.then_some(layer).ok_or(Refusal::NoSpace);
+        return if fits { Ok(layer) } else { Err(Refusal::NoSpace) };
     }
+
+    // With nothing beneath them, absent blocks read as zeroes too, and the replica stays thin.
     let has_marker = disk.records.replica(replica).has_marker(generation, extent);
     let hides_something =
         has_marker || disk.has_older(replica, extent, generation) || disk.has_parent(replica);
     if masks.data | masks.bad == 0 && !(masks.zero != 0 && hides_something) {
         return Ok(LayerId::NONE);
     }
+
     if masks.zero == u16::MAX && (has_marker || allocator.can_add_markers(cx, replica, generation, &[extent]))
     {
         cx.set_markers(replica, generation, &[extent], fetched.version, false);
         return Ok(LayerId::NONE);
     }
-    allocator
-        .has_spare(cx)
-        .then(|| cx.disk_mut().find_or_reserve(replica, extent, generation))
-        .ok_or(Refusal::NoSpace)
+
+    if !allocator.has_spare(cx) {
+        return Err(Refusal::NoSpace);
+    }
+    Ok(cx.disk_mut().find_or_reserve(replica, extent, generation))
 }
 
 /// Removes the `absent` blocks from all generations between the previous view and the fetched one.
@@ -309,16 +355,22 @@ fn clear_intermediate_generations(
     absent: u16,
 ) {
     let FetchedExtent { extent, previous_view, generation, .. } = *fetched;
+    assert!(previous_view < generation, "the range of generations to clear must have been validated");
+
     // Markers are removed entirely. The fetched blocks hide the part of them that is not absent.
     for marked in cx.disk().records.replica(replica).markers_between(previous_view, generation, extent) {
         cx.clear_markers(replica, marked, &[extent]);
     }
+
+    // The oldest layer comes first, so that no prefix of these entries uncovers an even older block among
+    // them.
     for layer in Vec::from_iter(layers_since_previous_view(cx.disk(), replica, fetched)).into_iter().rev() {
         let disk = cx.disk();
         let own = disk.table.get(layer).generation;
         if own == generation || layer.is_marker() {
             continue;
         }
+
         // A pending write may add any block.
         let absent =
             absent & if cx.intake.has_pending_write(layer) { u16::MAX } else { disk.present_mask(layer) };
@@ -357,6 +409,8 @@ fn without_blocks(payload: &Payload, data: u16, excluded: u16) -> Option<Payload
     if data & excluded == 0 {
         return Some(payload.clone());
     }
+
+    // A batch assigns its pages to the blocks of the mask in order, so the payload must have no gaps.
     let mut bytes = Vec::new();
     for (index, _) in blocks_in(data).enumerate().filter(|(_, block)| excluded >> block & 1 == 0) {
         bytes.extend_from_slice(payload.block(index));
