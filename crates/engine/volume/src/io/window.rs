@@ -95,7 +95,10 @@ impl Write {
     /// Sends the write to one replica, preceded by the chunk's configuration if the replica lacks it.
     fn transmit(&self, cx: &mut Context, slot: Slot) {
         let replica = &cx.members[self.chunk()][slot];
+
+        // A skipped replica stays in `sent`, so the write still waits for it.
         if cx.peers.is_reachable(replica.drive) && !awaits_witness(cx, self.chunk(), replica) {
+            // The replicas share one record, but each has its own incarnation.
             let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
             let payload = self.payload.clone().unwrap_or_else(Payload::empty);
             cx.send_configuration(self.chunk(), slot);
@@ -107,6 +110,8 @@ impl Write {
 
 /// The outcome of [`WriteWindow::settle`].
 pub(crate) enum Settled {
+    /// The write has already left the window.
+    Gone,
     Unchanged,
     /// The write became done or stopped being live. The operation, if any, has succeeded.
     Progressed(Option<OpId>),
@@ -231,9 +236,13 @@ impl WriteWindow {
 
     /// Assigns the next version to a write and sends it to all replicas.
     pub fn send(&mut self, cx: &mut Context, op: Option<OpId>, new: NewWrite, credited: SlotSet) {
+        assert!(op.is_some() || !cx.is_serving(), "a write without an operation would bypass `min_in_sync`");
+
+        // The volume counts as changed from now on, because even a write that fails may reach a replica.
         if new.payload.is_some() || !Bug::IdleMissesDiscard.fires() {
             self.newest_written = self.newest_written.max(new.generation);
         }
+
         self.last_seq += 1;
         self.live_per_chunk[new.chunk] += 1;
         let chunk = new.chunk;
@@ -252,7 +261,9 @@ impl WriteWindow {
             record: new.record(cx, self.version(self.last_seq), Incarnation(0)),
             payload: new.payload,
         };
+
         for slot in sent.iter() {
+            // This includes unreachable drives, which must not count as flushed while they lack the write.
             self.last_sent[cx.members[chunk][slot].drive] = self.last_seq;
             write.transmit(cx, slot);
         }
@@ -266,7 +277,9 @@ impl WriteWindow {
             let Some(slot) = write.unacknowledged_on(cx, drive) else { continue };
             // Only the response to this transmission counts. The drive may have space by now.
             write.refused.remove(slot);
-            // The receiver would close the connection, which other volumes share, after every retransmission.
+
+            // A damaged payload would make the receiver close the connection, which other volumes share, after
+            // every retransmission.
             let intact =
                 write.payload.as_ref().is_none_or(|payload| write.record.matches(cx.cluster, payload));
             assert!(intact, "a write's payload changed while it was in flight; test this machine's memory");
@@ -277,7 +290,12 @@ impl WriteWindow {
     /// Finds the chunk and slot that a drive's response to a write refers to. Ignores stale and duplicate
     /// responses.
     pub fn awaited(&mut self, cx: &Context, drive: DriveIx, version: Version) -> Option<(ChunkIndex, Slot)> {
-        let write = self.get_mut(version.seq).filter(|_| version.epoch == cx.epoch)?;
+        // Every session numbers its writes from 1, so a response to a predecessor could match one of ours.
+        if version.epoch != cx.epoch {
+            return None;
+        }
+
+        let write = self.get_mut(version.seq)?;
         let slot = cx.members[write.chunk()].slot_of(drive)?;
         (write.sent - write.acked).contains(slot).then_some((write.chunk(), slot))
     }
@@ -285,6 +303,7 @@ impl WriteWindow {
     /// Records an acknowledgement that [`awaited`](Self::awaited) has validated.
     pub fn acknowledge(&mut self, seq: u64, slot: Slot) -> &Write {
         let write = self.get_mut(seq).expect("an awaited write is in the window");
+        assert!(write.sent.contains(slot), "a replica would count as having a write that it was never sent");
         write.acked.insert(slot);
         write.refused.remove(slot);
         write
@@ -293,25 +312,34 @@ impl WriteWindow {
     /// Records a refusal for lack of space that [`awaited`](Self::awaited) has validated.
     pub fn refuse(&mut self, seq: u64, slot: Slot) {
         let write = self.get_mut(seq).expect("an awaited write is in the window");
+        assert!(!write.acked.contains(slot), "a replica that has the write would be dropped for refusing it");
         write.refused.insert(slot);
         write.retried.remove(slot);
     }
 
     /// Updates a write's `done` and `live` states after its acknowledgements or its chunk's sets have
     /// changed.
-    pub fn settle(&mut self, cx: &Context, seq: u64) -> Option<Settled> {
-        let write = self.get_mut(seq)?;
+    pub fn settle(&mut self, cx: &Context, seq: u64) -> Settled {
+        let Some(write) = self.get_mut(seq) else { return Settled::Gone };
         let index = write.chunk();
         let chunk = &cx.members[write.chunk()];
+
+        // The current set decides, not the one at the time of sending. That is how a committed drop releases the
+        // writes that were waiting for the dropped replica.
         let all_required = write.live && !write.done && write.acked.is_superset(chunk.required);
         if all_required && write.op.is_some() && fails_writes(cx, index) {
-            return Some(Settled::TooFewReplicas(index));
+            return Settled::TooFewReplicas(index);
         }
+
         // `min_in_sync` does not apply to reconciliation, whose writes are not acknowledged to a guest.
         let counted = chunk.counted();
         let now_done = all_required && (write.op.is_none() || cx.meets_minimum(index, write.acked & counted));
         write.done |= now_done;
-        let op = write.op.filter(|_| now_done);
+        // A write is settled many times, but its operation must end only once.
+        let op = if now_done { write.op } else { None };
+
+        // The guest does not wait for a resync target that is still copying. The write stays live until that target
+        // has it too, because the promotion must know which writes the target lacks.
         let bytes = write.bytes();
         let retired = write.live && write.done && write.acked.is_superset(write.sent);
         if retired {
@@ -323,14 +351,19 @@ impl WriteWindow {
             self.last_done = self.last_done.max(seq);
             self.unfinished_bytes -= bytes;
         }
-        Some(if now_done || retired { Settled::Progressed(op) } else { Settled::Unchanged })
+
+        if now_done || retired { Settled::Progressed(op) } else { Settled::Unchanged }
     }
 
     /// Advances `committed` and its watermark, and drops the writes that are no longer needed.
     pub fn advance(&mut self, cx: &mut Context) {
+        // Writes finish in any order. The watermark must stop at the first gap, because the next session takes the
+        // replicas to be identical below it.
         while self.get_mut(self.committed + 1).is_some_and(|write| write.done) {
             self.committed += 1;
         }
+
+        // A write's position gives its sequence number, so writes can leave only at the front.
         while self.writes.front().is_some_and(|write| !write.live) {
             self.writes.pop_front();
         }
@@ -338,6 +371,8 @@ impl WriteWindow {
     }
 
     fn raise_committed(&self, cx: &mut Context) {
+        // A watermark of this epoch covers all older epochs. During recovery, it would hide the extents that are
+        // not reconciled yet from the next session.
         if cx.is_serving() {
             cx.raise_watermarks(Watermarks {
                 committed: self.version(self.committed),
@@ -349,12 +384,16 @@ impl WriteWindow {
     /// Takes the operations of the chunk's writes that all required replicas have, if the chunk fails writes
     /// because those replicas are too few. Returns `None` if it does not.
     pub fn take_failed(&mut self, cx: &Context, chunk: ChunkIndex) -> Option<Vec<OpId>> {
-        (fails_writes(cx, chunk) && self.has_live(chunk)).then(|| {
-            let required = cx.members[chunk].required;
-            let failed =
-                self.live_mut(chunk).filter(|(_, write)| !write.done && write.acked.is_superset(required));
-            failed.filter_map(|(_, write)| write.op.take()).collect()
-        })
+        if !fails_writes(cx, chunk) || !self.has_live(chunk) {
+            return None;
+        }
+
+        // A write fails only once the remaining replicas all have it, so that they stay identical. Without its
+        // operation it is exempt from `min_in_sync`, and the next `settle` finishes it.
+        let required = cx.members[chunk].required;
+        let failed =
+            self.live_mut(chunk).filter(|(_, write)| !write.done && write.acked.is_superset(required));
+        Some(failed.filter_map(|(_, write)| write.op.take()).collect())
     }
 
     /// Stops waiting for the replicas outside `keep`. Returns true if the write has refusals left to resolve.
@@ -390,6 +429,7 @@ impl WriteWindow {
         if refused.is_empty() {
             return Refused::Waiting;
         }
+
         let sound = chunk.select(chunk.intersection, |replica| !replica.deficient);
         // Replicas in doubt are no witnesses, so they could not justify dropping the full ones.
         let has_witness =
@@ -400,17 +440,26 @@ impl WriteWindow {
                 cx.peers.back_off(replica.drive, cx.now + NO_SPACE_RETRY);
             }
         };
+
+        // A rewrite may carry acknowledged data, so it can neither fail nor leave too few copies of that data.
         if reconciling && !(cx.meets_minimum(index, sound - refused) && has_witness) {
             back_off(cx);
             return Refused::DuringRecovery;
         }
+
+        // A replica with a retry in flight may still apply the write, so its earlier refusal does not count.
         if refused - write.retried == chunk.required {
+            // The required replicas agree without the write. This lets it retire, and `committed` pass it.
             write.acked = write.sent;
             return Refused::Everywhere(index, write.op.take());
         }
+
+        // The outstanding responses may all be refusals too, and then no replica needs to be dropped.
         if write.acked.is_empty() {
             return Refused::Waiting;
         }
+
+        // A replica has applied the write, which cannot be undone. The full ones must either leave or catch up.
         if reconciling || cx.meets_minimum(index, sound & write.acked) {
             refused.iter().for_each(|slot| cx.members.mark_out_of_space(index, slot));
             cx.dirty = true;
@@ -426,6 +475,9 @@ impl WriteWindow {
         if !std::mem::take(&mut self.waits_for_space) {
             return;
         }
+
+        // This is decided in advance, because the first retry renews the drive's backoff and would hold back its
+        // other writes.
         let due: Vec<DriveIx> =
             cx.peers.drives().filter(|&drive| cx.peers[drive].retry_after <= cx.now).collect();
         for write in self.writes.iter_mut().filter(|write| write.waits_for_space()) {
@@ -466,6 +518,8 @@ impl WriteWindow {
     /// Counts a target's finished copy as its acknowledgement of the writes before `first_seq` that it was
     /// not sent.
     pub fn acknowledge_copied(&mut self, chunk: ChunkIndex, target: Slot, first_seq: u64) {
+        // The source had acknowledged these writes before it was listed, so the copy contains them. The target is
+        // about to be required, and they would otherwise wait for it forever.
         for (_, write) in self.live_mut(chunk).filter(|(seq, w)| *seq < first_seq && !w.sent.contains(target))
         {
             write.sent.insert(target);
@@ -475,7 +529,9 @@ impl WriteWindow {
 
     /// Treats all writes of reconciliation as committed, when the session begins to serve.
     pub fn begin_serving(&mut self, cx: &mut Context) {
+        assert!(cx.is_serving(), "the committed watermark would stay in the previous epoch");
         assert!(self.is_drained(), "reconciliation must finish before the session serves");
+
         self.committed = self.last_seq;
         self.last_done = self.last_seq;
         self.raise_committed(cx);

@@ -198,7 +198,11 @@ impl Session {
         match event {
             Event::Guest(request) => self.requests.accept(cx, request, self.window.last_done()),
             Event::Cancel { tickets } => self.cancel(&tickets),
-            Event::SendWrite => self.backlog.pop().into_iter().for_each(|id| self.send_op_now(id)),
+            Event::SendWrite => {
+                if let Some(id) = self.backlog.pop() {
+                    self.send_op_now(id);
+                }
+            }
             Event::Connected { node, connection, process, drives } => {
                 self.connected(node, connection, process, &drives)
             }

@@ -106,6 +106,8 @@ impl Session {
         if op.owner == Owner::Shrink && self.jobs.is_cancelling() {
             return self.end_op(id, Err(GuestError::Cancelled));
         }
+
+        // These checks come last, because a pause may have begun while the write was in the backlog.
         if self.seal.pauses_writes() {
             return self.seal.pause(id);
         }
@@ -113,6 +115,7 @@ impl Session {
             return self.comparer.pause(&mut self.cx, op.piece.chunk, id);
         }
         let Some(credited) = self.credits.reserve(&mut self.cx, id, op) else { return };
+
         let Piece { chunk, range, .. } = op.piece;
         let payload = match &op.kind {
             OpKind::Write(payload) => Some(self.cx.keys.encrypt(self.cx.branch, op.piece.start, payload)),
@@ -121,6 +124,8 @@ impl Session {
         if let Some(parents) = &mut self.parents {
             parents.wrote(chunk, range);
         }
+
+        // The generation is chosen only now, so that a write that waited for a seal stays out of its snapshot.
         let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
         self.comparer.write_sent(chunk);
         self.surveyor.write_sent(chunk, write.payload.is_some());

@@ -12,10 +12,20 @@ use proto::bugs::Bug;
 use proto::message::Ack;
 use proto::{ChunkIndex, NodeId, Refusal, Span, Version};
 
+/// The state of the write window after the refusals of a write have been resolved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Window {
+    Kept,
+    /// Recovery has restarted, and all writes are forgotten.
+    Emptied,
+}
+
 impl Session {
     /// Handles a frame of acknowledgements, which all come from one drive.
     pub(super) fn writes_acknowledged(&mut self, node: NodeId, acks: &[Ack]) {
         acks.iter().for_each(|ack| self.write_acknowledged(node, ack));
+
+        // The flusher reads the drive's position from the window, so it comes second, and once per frame is enough.
         let Some(last) = acks.last() else { return };
         if let Some(drive) = self.cx.peers.find_drive(node, last.drive) {
             self.flusher.acknowledged(&mut self.cx, &self.window, drive, last.durable);
@@ -24,20 +34,28 @@ impl Session {
     }
 
     fn write_acknowledged(&mut self, node: NodeId, ack: &Ack) {
-        let drive = self.cx.peers.find_drive(node, ack.drive);
-        let Some(drive) = drive.filter(|_| ack.branch == self.cx.branch) else { return };
+        let Some(drive) = self.cx.peers.find_drive(node, ack.drive) else { return };
+        // Versions are unique only within a branch.
+        if ack.branch != self.cx.branch {
+            return;
+        }
         let Some((_, slot)) = self.window.awaited(&self.cx, drive, ack.version) else { return };
+
         let seq = ack.version.seq;
         let write = self.window.acknowledge(seq, slot);
+        // The round trip would include the network, and make every remote drive look slow under load.
         let latency = if Bug::BlameDriveForNetwork.fires() {
             self.cx.now.since(write.sent_at)
         } else {
             Span::micros(ack.service_micros.into())
         };
         let credit_unused = write.credited.contains(slot) && ack.new_extents == 0;
-        if !write.refused.is_empty() && !self.resolve_refusals(seq) {
+
+        // Earlier refusals may have been waiting to learn whether any replica applies the write.
+        if !write.refused.is_empty() && self.resolve_refusals(seq) == Window::Emptied {
             return;
         }
+
         self.detector.record_latency(drive, latency);
         if credit_unused {
             self.credits.refund(drive);
@@ -45,23 +63,29 @@ impl Session {
         if self.settle(seq) {
             self.window.advance(&mut self.cx);
         }
+
+        // An attempt may be waiting for its source or its target to acknowledge this write.
         self.cx.dirty |= self.resync.is_active();
     }
 
     /// Ends the write's operation if the write is done. Returns true if the window may be able to advance.
     fn settle(&mut self, seq: u64) -> bool {
         let progressed = match self.window.settle(&self.cx, seq) {
-            None => return false,
-            Some(Settled::TooFewReplicas(chunk)) => {
+            Settled::Gone => return false,
+            Settled::TooFewReplicas(chunk) => {
                 self.fail_writes_below_minimum(chunk);
                 return false;
             }
-            Some(Settled::Unchanged) => false,
-            Some(Settled::Progressed(op)) => {
-                op.into_iter().for_each(|op| self.end_op(op, Ok(Output::Written(seq))));
+            Settled::Unchanged => false,
+            Settled::Progressed(op) => {
+                if let Some(op) = op {
+                    self.end_op(op, Ok(Output::Written(seq)));
+                }
                 true
             }
         };
+
+        // These parts wait for writes to drain. Ordinary guest I/O must not pay for advancing all parts.
         self.cx.dirty |= self.cx.is_recovering() || self.seal.pauses_writes() || self.comparer.has_paused();
         progressed
     }
@@ -75,13 +99,17 @@ impl Session {
         if self.window.has_live(chunk) {
             let keep = self.cx.members[chunk].fanout;
             for seq in self.live_writes(chunk) {
-                if self.window.restrict(seq, keep) && !self.resolve_refusals(seq) {
+                // The full replicas may now be the only required ones, or no longer be required at all.
+                let has_refusals = self.window.restrict(seq, keep);
+                if has_refusals && self.resolve_refusals(seq) == Window::Emptied {
                     return;
                 }
                 self.settle(seq);
             }
             self.window.advance(&mut self.cx);
         }
+
+        // The sets also decide whether parked writes may start, and which drives a flush waits for.
         self.fail_writes_below_minimum(chunk);
         self.unpark();
         self.cx.dirty = true;
@@ -106,7 +134,9 @@ impl Session {
         // A target can be required before its promotion is proposed, and can still simply be given up.
         let is_target =
             self.resync.attempt(chunk).is_some_and(|a| a.target == slot && a.step < Step::Proposed);
+
         match refusal {
+            // The handshake of the newer connection makes the session send the write again.
             Refusal::OldConnection => {}
             // A drive that is closing or closed has not failed. The write is sent again when the drive is back.
             Refusal::DriveNotConfirmed | Refusal::ShuttingDown | Refusal::NoDrive => {
@@ -123,6 +153,7 @@ impl Session {
                 self.resolve_refusals(version.seq);
             }
             Refusal::DriveFailed => self.cx.peers.set_failed(drive, true),
+            // The replica will never have this write, which therefore waits until the replica is dropped.
             _ => self.cx.mark_deficient(chunk, slot),
         }
         self.cx.dirty = true;
@@ -137,25 +168,26 @@ impl Session {
         }
     }
 
-    /// Acts on a write that replicas have refused for lack of space. Returns false if recovery has restarted,
-    /// which empties the window.
-    fn resolve_refusals(&mut self, seq: u64) -> bool {
+    /// Acts on a write that replicas have refused for lack of space.
+    fn resolve_refusals(&mut self, seq: u64) -> Window {
         match self.window.resolve_refusals(&mut self.cx, seq) {
             Refused::Waiting => {}
             Refused::Everywhere(chunk, op) => {
                 // A target may have applied the write. The next attempt overwrites it with the source's data.
                 self.target_missed_write(chunk, None);
-                op.into_iter().for_each(|op| self.end_op(op, Err(GuestError::NoSpace)));
+                if let Some(op) = op {
+                    self.end_op(op, Err(GuestError::NoSpace));
+                }
                 self.settle(seq);
                 self.window.advance(&mut self.cx);
             }
             Refused::DuringRecovery => {
                 self.recovery.set_out_of_space(true);
                 self.restart_recovery();
-                return false;
+                return Window::Emptied;
             }
         }
-        true
+        Window::Kept
     }
 
     /// Completes the guests' flushes that are covered, and requests the flushes that any part waits for.
