@@ -34,13 +34,22 @@ pub(crate) struct BegunFlush {
     pub covers: u64,
 }
 
+/// Why a flush is requested.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Reason {
+    /// A part of the session waits for the flush.
+    Demanded,
+    /// The write that was just sent is about to need it.
+    Early,
+}
+
 /// A flush request in flight.
 #[derive(Clone, Copy, Debug)]
 struct SentFlush {
     token: Token,
     /// The last sequence number at the time when the request was sent.
     covers: u64,
-    early: bool,
+    reason: Reason,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -65,6 +74,8 @@ impl Flusher {
     /// The version up to which the drive has no unflushed write.
     fn position(&self, window: &WriteWindow, drive: DriveIx) -> Version {
         let flushed = self.drives[drive].flushed;
+        // Writes that went only to other drives must not cost this one a flush. That shortcut needs a known
+        // position, because the previous session may have left unflushed writes on the drive.
         let nothing_newer = flushed != Version::ZERO && flushed >= window.version(window.last_sent_to(drive));
         if nothing_newer { window.version(window.last_seq()) } else { flushed }
     }
@@ -80,6 +91,7 @@ impl Flusher {
 
     pub fn begin_round(&mut self, cx: &mut Context) {
         cx.flush_dirty = false;
+        // Every waiter declares its demand again, so one that has gone away needs no cancellation.
         self.drives.values_mut().for_each(|drive| drive.demand = 0);
     }
 
@@ -105,10 +117,12 @@ impl Flusher {
     pub fn end_round(&mut self, cx: &mut Context, window: &WriteWindow) {
         for drive in self.drives.keys() {
             let state = &self.drives[drive];
+            // Waiters share any request that was sent after their writes.
             if state.demand > 0 && state.requests.iter().all(|sent| sent.covers < state.demand) {
-                self.request(cx, window, drive, false);
+                self.request(cx, window, drive, Reason::Demanded);
             }
         }
+
         self.raise_durable(cx, window);
     }
 
@@ -118,20 +132,27 @@ impl Flusher {
         for drive in drives_to_flush(cx, chunks).collect::<List<_>>() {
             let state = &self.drives[drive];
             let requested = state.requests.last().is_some_and(|sent| sent.covers == newest);
+            // A write-through drive will probably acknowledge durably again. If not, the ordinary demand follows.
             if !state.write_through && !requested && !self.has_flushed(window, drive, newest) {
-                self.request(cx, window, drive, true);
+                self.request(cx, window, drive, Reason::Early);
             }
         }
     }
 
     /// Sends a flush request, unless the drive cannot take one now.
-    fn request(&mut self, cx: &mut Context, window: &WriteWindow, drive: DriveIx, early: bool) {
+    fn request(&mut self, cx: &mut Context, window: &WriteWindow, drive: DriveIx, reason: Reason) {
         let state = &mut self.drives[drive];
-        let limit = if early { MAX_EARLY_IN_FLIGHT } else { MAX_IN_FLIGHT };
+        let limit = match reason {
+            Reason::Demanded => MAX_IN_FLIGHT,
+            Reason::Early => MAX_EARLY_IN_FLIGHT,
+        };
+
+        // A skipped request needs no queue, because each round derives the demand anew.
         let allowed = cx.now >= state.retry_after && state.requests.len() < limit;
         if allowed && cx.peers.is_reachable(drive) && !flushes_are_ignored(cx, drive) {
             let token = cx.call_drive(drive, Purpose::Flush, Request::Flush);
-            state.requests.push(SentFlush { token, covers: window.last_seq().max(1), early });
+            // `covers` only prevents duplicate requests. The drive's own messages decide what counts as flushed.
+            state.requests.push(SentFlush { token, covers: window.last_seq().max(1), reason });
         }
     }
 
@@ -139,6 +160,7 @@ impl Flusher {
     pub fn raise_durable(&self, cx: &mut Context, window: &WriteWindow) {
         if cx.is_serving() {
             let lowest = drives_to_flush(cx, None).map(|drive| self.position(window, drive)).min();
+            // A write can be flushed everywhere without being done, while its chunk is below `min_in_sync`.
             let durable = lowest.unwrap_or(Version::ZERO).min(cx.watermarks().committed);
             cx.raise_watermarks(Watermarks { committed: Version::ZERO, durable });
         }
@@ -146,6 +168,8 @@ impl Flusher {
 
     /// Handles `FlushBegun`.
     pub fn begun(&mut self, cx: &Context, window: &WriteWindow, drive: DriveIx, number: u64) -> BegunFlush {
+        // The coverage is fixed now. A write that is acknowledged during the flush may still be in the cache after
+        // it.
         let flush = BegunFlush { number, covers: acknowledged_prefix(cx, window, drive) };
         self.drives[drive].begun.push_back(flush);
         flush
@@ -154,6 +178,7 @@ impl Flusher {
     /// Handles `FlushDone`.
     pub fn done(&mut self, cx: &mut Context, drive: DriveIx, number: u64) {
         let state = &mut self.drives[drive];
+        // An older flush whose end was never announced proves nothing, and is only discarded.
         while let Some(flush) = state.begun.pop_front_if(|flush| flush.number <= number) {
             if flush.number == number && !flushes_are_ignored(cx, drive) {
                 state.flushed = state.flushed.max(Version::new(cx.epoch, flush.covers));
@@ -166,7 +191,9 @@ impl Flusher {
     pub fn acknowledged(&mut self, cx: &mut Context, window: &WriteWindow, drive: DriveIx, durable: bool) {
         let state = &mut self.drives[drive];
         state.write_through = durable;
+
         if durable && !flushes_are_ignored(cx, drive) {
+            // Acknowledgements can overtake each other. The position must not pass a write that the drive lacks.
             state.flushed = state.flushed.max(window.version(acknowledged_prefix(cx, window, drive)));
             // The durable watermark can wait for the next round.
             cx.flush_dirty |= state.demand > 0;
@@ -181,8 +208,9 @@ impl Flusher {
     pub fn responded(&mut self, cx: &mut Context, drive: DriveIx, token: Token, refused: bool) {
         let state = &mut self.drives[drive];
         // An early request may miss its write, if that write had to wait for a lock on the drive.
-        let early = state.requests.iter().any(|sent| sent.token == token && sent.early);
+        let early = state.requests.iter().any(|sent| sent.token == token && sent.reason == Reason::Early);
         state.requests.retain(|sent| sent.token != token);
+
         if refused {
             state.retry_after = cx.now + REFUSED_RETRY;
         } else if !early
@@ -221,6 +249,7 @@ fn acknowledged_prefix(cx: &Context, window: &WriteWindow, drive: DriveIx) -> u6
 
 /// The drives that a guest's flush waits for: those with a required replica of these chunks, or of any chunk.
 pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> impl Iterator<Item = DriveIx> {
+    // At most one of the two iterators yields drives. Chaining them gives both cases one type without allocating.
     let of_all = cx.members.required_drives().take_while(move |_| chunks.is_none());
     let listed = chunks.into_iter().flatten().map(|&chunk| &cx.members[chunk]);
     let of_some = listed.flat_map(|chunk| chunk.replicas(chunk.required));

@@ -194,9 +194,12 @@ impl Session {
     pub(super) fn advance_flushes(&mut self) {
         let Session { cx, window, flusher, .. } = self;
         flusher.begin_round(cx);
+
         self.requests.complete_flushes(cx, |cx, up_to, chunks| {
             flusher.demand(window, drives_to_flush(cx, chunks), up_to)
         });
+
+        // Recovery, a close, a seal and a job each concern the whole volume, and so need all required drives.
         let everything =
             (cx.phase == Phase::Flushing || self.closer.is_flushing()).then(|| window.last_seq());
         for up_to in
@@ -205,6 +208,8 @@ impl Session {
             flusher.demand(window, cx.members.required_drives(), up_to);
         }
         self.resync.demand_flushes(cx, window, flusher);
+
+        // Requests leave only now, so that one flush per drive serves all these waiters.
         flusher.end_round(cx, window);
     }
 
