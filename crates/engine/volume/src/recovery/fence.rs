@@ -86,7 +86,9 @@ impl Recovery {
         let needed = cx.members.is_required(drive) && self.report(drive).is_none();
         let possible = cx.peers.is_reachable(drive) && cx.now >= cx.peers[drive].retry_after;
         if needed && possible && !cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Fence)) {
+            // A lost connection may have left the first part of a report here. The drive sends all of it again.
             self.drives[drive].runs.clear();
+
             let number = self.restarts + 1;
             let holder = cx.local_node;
             let size = cx.geometry.size;
@@ -97,20 +99,25 @@ impl Recovery {
 
     /// Handles one message of a drive's report. Returns true if that completes the report.
     pub fn add_report(&mut self, cx: &mut Context, drive: DriveIx, mut report: FenceReport) -> bool {
+        // A report for an earlier fence lacks the extents that reconciliation has rewritten since.
         if cx.phase != Phase::Fencing || report.fence != self.restarts + 1 {
             return false;
         }
+
         self.drives[drive].runs.append(&mut report.runs);
         if report.more {
             return false;
         }
+
         self.check_replicas(drive, std::mem::take(&mut report.chunks));
+        // The report overrides the handshake. A doubt that is already known must not begin another episode.
         if !report.in_doubt {
             cx.peers.end_doubt(drive);
         } else if !cx.peers[drive].in_doubt {
             cx.peers.begin_doubt(drive);
         }
         cx.peers.set_uncompared(drive, report.uncompared);
+
         self.drives[drive].report = Some(report);
         self.drives[drive].confirm_at = Some(cx.now + CONFIRM_AFTER);
         cx.dirty = true;
@@ -143,18 +150,21 @@ impl Recovery {
             let Some(from) = self.drives[drive].check_from else { continue };
             let fenced = &mut self.drives[drive];
             fenced.check_from = None;
+
             let mut missing = Vec::new();
             for &chunk in cx.members.chunks_on(drive).range(from..) {
                 if !cx.steps.take(cx.now, 1) {
                     fenced.check_from = Some(chunk);
                     break;
                 }
+                // A record of another incarnation is the leftover of an earlier replica, and does not count.
                 if let Some(replica) = cx.members[chunk].in_sync_on(drive)
                     && fenced.present.binary_search(&(chunk, replica.location.incarnation)).is_err()
                 {
                     missing.push((chunk, replica.slot));
                 }
             }
+
             for (chunk, slot) in missing {
                 cx.dirty |= cx.members.mark_lost_durable(chunk, slot);
             }
@@ -168,17 +178,29 @@ impl Recovery {
     /// Sends the outstanding fences. Returns true once all required replicas have reported, and none of them
     /// remains to be dropped.
     pub fn advance_fencing(&mut self, cx: &mut Context) -> bool {
+        debug_assert!(
+            self.drives.values().all(|fenced| fenced.check_from.is_none()),
+            "a replica that its drive has lost would take part in reconciliation"
+        );
+
+        // A majority is not enough: a skipped replica may hold a write that the others lack, and be read later.
         cx.peers.drives().for_each(|drive| self.send_fence(cx, drive));
         if cx.members.required_drives().any(|drive| self.report(drive).is_none()) {
             return false;
         }
+
+        // Reconciliation reads and writes all required replicas, so metad must first commit the drop of those that
+        // are missing data.
         let mut deficient = cx.members.deficient().iter().map(|&chunk| &cx.members[chunk]);
         if deficient.any(|chunk| chunk.replicas(chunk.required).any(|replica| replica.deficient)) {
             return false;
         }
+
+        // The same holds for outvoted replicas. Only a drive in doubt has any, which normally saves the scan.
         if !cx.members.required_drives().any(|drive| cx.peers[drive].in_doubt) {
             return true;
         }
+
         // All reports are in, so a chunk can only lose sound replicas, and need not be examined twice.
         while let Some(chunk) = cx.members.get(self.outvoted_from) {
             if !cx.steps.take(cx.now, 2)
@@ -208,15 +230,21 @@ impl Recovery {
 
     /// Discards all reports and returns to fencing. Returns false if there was no progress to discard.
     pub fn restart(&mut self, cx: &mut Context) -> bool {
+        assert!(cx.is_recovering(), "a restart of recovery would discard the guest's writes in flight");
+
         let has_reports = self.drives.values().any(|drive| drive.report.is_some());
         if cx.phase < Phase::Fencing || (cx.phase == Phase::Fencing && !has_reports) {
             return false;
         }
+
+        // The plan was derived from all reports together, so one outdated report invalidates it. Late responses
+        // must not advance the next plan.
         self.restarts += 1;
         self.discard_reports();
         use Purpose::{ConfirmReport, EndDoubt, Fence, Flush, Reconcile};
         cx.rpc
             .cancel(|call| matches!(call.purpose, Fence | Reconcile(..) | Flush | EndDoubt | ConfirmReport));
+
         cx.members.forgive_out_of_space();
         cx.enter(Phase::Fencing);
         true
@@ -248,17 +276,23 @@ impl Recovery {
     /// If all in-sync replicas of some chunk are in doubt, acknowledged writes may be lost. metad must record
     /// that first, because no trace of it remains once the flags are cleared.
     pub fn end_doubt(&self, cx: &mut Context) -> DoubtOutcome {
+        assert!(cx.phase == Phase::EndingDoubt, "doubt would be cleared on replicas that may still differ");
+
         let in_doubt: Vec<DriveIx> =
             cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt).collect();
         if in_doubt.is_empty() {
             return self.confirm_reports(cx);
         }
+
         // No scan is needed if the loss is already recorded, which never happens under guests that continue, or if
         // every chunk has more copies than there are drives in doubt.
         let doubted = u8::try_from(in_doubt.len()).unwrap_or(u8::MAX);
         let may_have_lost = !self.loss_recorded
             && in_doubt.iter().any(|&drive| !cx.members.census().has_copies_elsewhere(drive, doubted))
             && chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
+
+        // A running guest believes that its writes exist, and its next flush would confirm that. A new guest merely
+        // sees a disk after a power loss.
         if may_have_lost && self.guests_continue {
             return DoubtOutcome::GuestLostWrites;
         }
@@ -270,6 +304,8 @@ impl Recovery {
             }
             return DoubtOutcome::Waiting;
         }
+
+        // Either every chunk was reconciled with a replica that kept its writes, or metad knows of the loss.
         for drive in in_doubt {
             let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::EndDoubt));
             if cx.peers.is_reachable(drive) && !pending {
@@ -295,9 +331,11 @@ impl Recovery {
             if cx.is_maintenance() || !is_old || !has_only_copy() {
                 continue;
             }
+
             outcome = DoubtOutcome::Waiting;
             let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::ConfirmReport));
             if cx.peers.is_reachable(drive) && !pending {
+                // A request for no credits serves as a ping.
                 cx.call_drive(drive, Purpose::ConfirmReport, Request::Credit { wanted: 0, probe: None });
             }
         }

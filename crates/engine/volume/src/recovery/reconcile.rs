@@ -55,12 +55,16 @@ struct Block {
 impl Block {
     /// Returns what is written to all replicas, if anything.
     fn into_content(self) -> Option<Content> {
+        if self.content.is_some() {
+            return self.content;
+        }
+
         // A flushed discard leaves no trace on the replicas that have it. The rewrite gives the whole extent a new
         // version, so the next session would take the discarded data of an outdated replica for a recent write.
         let discard_lost =
             (1..=self.absent).contains(&self.outdated) && matches!(self.older, Some(Content::Zero));
         // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
-        self.content.or(self.older.filter(|_| self.bad || discard_lost))
+        if self.bad || discard_lost { self.older } else { None }
     }
 }
 
@@ -98,6 +102,13 @@ impl Reconciler {
     /// Plans the work from the reports of all required drives, and enters [`Phase::Reconciling`].
     pub fn begin(cx: &mut Context, recovery: &mut Recovery, has_parents: bool) -> Reconciler {
         let drives: Vec<DriveIx> = cx.members.required_drives().collect();
+        debug_assert!(
+            drives.iter().all(|&drive| recovery.report(drive).is_some()),
+            "the writes on a drive without a report would never be reconciled"
+        );
+
+        // A committed watermark is a statement about all replicas, so the highest one holds. But a drive in doubt
+        // may have lost writes that it had acknowledged, and then only the flushed ones are certain.
         let reported =
             || drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.watermarks);
         let committed = reported().map(|watermarks| watermarks.committed).max().unwrap_or(Version::ZERO);
@@ -105,23 +116,31 @@ impl Reconciler {
         let identical_up_to =
             if drives.iter().any(|&drive| cx.peers[drive].in_doubt) { durable } else { committed };
         cx.raise_watermarks(Watermarks { committed, durable });
+
         let sealed = Generation(cx.attached.views.first_unsealed().0 - 1);
         let oldest = cx.expected_generation();
         let sealing = cx.attached.views.sealing.is_some();
         let mut plan = Reconciler { sealed, oldest, sealing, has_parents, ..Reconciler::default() };
+
         // A clean detach leaves nothing to reconcile, unless a drive has lost writes since.
         let any_uncompared = drives.iter().any(|&drive| cx.peers[drive].uncompared);
-        for drive in drives.into_iter().filter(|_| !cx.attached.clean || any_uncompared) {
+        let to_examine = if cx.attached.clean && !any_uncompared { Vec::new() } else { drives };
+        for drive in to_examine {
             plan.durable[drive] = recovery.report(drive).map_or(Version::ZERO, |r| r.watermarks.durable);
             for run in recovery.take_runs(drive).into_iter().filter(|run| run.generation > sealed) {
+                // A drive also reports its stale and leftover replicas, which must not become sources.
                 let Some(chunk) = cx.members.get(run.chunk) else { continue };
                 let Some(slot) = chunk.slot_of(drive).filter(|&s| chunk.required.contains(s)) else {
                     continue;
                 };
+
                 let mut generation = run.generation.max(oldest);
                 if Bug::ReconcileIntoNew.fires_if(|| generation != cx.generation) {
                     generation = cx.generation;
                 }
+
+                // Versions below the watermark are kept too. They rank this replica if another one queues the
+                // extent.
                 for extent in run.first..run.first + run.count {
                     let key = ExtentKey { generation, chunk: run.chunk, extent };
                     let newest = plan.versions.entry((key, slot)).or_default();
@@ -132,10 +151,12 @@ impl Reconciler {
                 }
             }
         }
+
         if any_uncompared {
             let disputed = plan.versions.keys().map(|(key, _)| *key).filter(|&key| plan.is_disputed(cx, key));
             plan.queued.extend(disputed.collect::<Vec<_>>());
         }
+
         cx.enter(Phase::Reconciling);
         plan
     }
@@ -185,24 +206,33 @@ impl Reconciler {
         if cx.now < self.paused_until {
             return false;
         }
+
+        // A view shows the older generations through its gaps, so their rewrites must have arrived everywhere
+        // first.
         if self.reading.is_empty() && window.is_drained() {
             self.current = self.queued.first().map(|key| key.generation).unwrap_or_default();
         }
+
         let first = ExtentKey { generation: self.current, chunk: ChunkIndex(0), extent: 0 };
         let next =
             self.queued.range(first..).take_while(|key| key.generation == self.current).take(MAX_READING);
         for key in next.copied().collect::<Vec<_>>() {
+            // Rewrites keep their payloads, so reading must not run ahead of a slow replica. One extent can take as
+            // many writes as it has blocks.
             if self.reading.len() >= MAX_READING || window.len() >= MAX_READING * BLOCKS {
                 break;
             }
             self.queued.remove(&key);
             self.read_next(cx, window, key, Reading::default());
         }
+
         self.queued.is_empty() && self.reading.is_empty() && window.is_drained()
     }
 
     /// Reads the extent from the next replica, or rewrites it if all blocks are found or no replica is left.
     fn read_next(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
+        assert!(key.generation == self.current, "generations would be rewritten out of order");
+
         let chunk = &cx.members[key.chunk];
         let version = |slot| self.reported_version(key, slot);
         let candidates = || chunk.replicas(chunk.required - reading.tried);
@@ -218,12 +248,19 @@ impl Reconciler {
                 (current, sound, version(replica.slot), compared, self.durable[replica.drive])
             })
         };
-        let Some(&source) = source.filter(|_| reading.blocks.iter().any(|block| block.content.is_none()))
-        else {
-            self.rewritten += 1;
-            return rewrite(cx, window, key, reading);
+
+        // The best replica may lack blocks that another one has, because each may have missed different writes.
+        let has_gaps = reading.blocks.iter().any(|block| block.content.is_none());
+        let source = match source {
+            Some(&source) if has_gaps => source,
+            _ => {
+                self.rewritten += 1;
+                return rewrite(cx, window, key, reading);
+            }
         };
+
         self.reading.insert(key, reading);
+        // The next best replica is no substitute while this one is required, because it may have older data.
         if !cx.peers.is_reachable(source.drive) {
             return self.requeue(cx.now, key);
         }
@@ -260,20 +297,30 @@ impl Reconciler {
     ) {
         let Some(mut reading) = self.reading.remove(&key) else { return };
         reading.tried.insert(slot);
+
         // A write that a replica not in doubt lacks was never acknowledged. If all are in doubt, a write that
         // one of them lacks was never flushed. A replica in doubt beside sound ones proves nothing.
         let chunk = &cx.members[key.chunk];
         let in_doubt = |slot: Slot| cx.peers[chunk[slot].drive].in_doubt;
         let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
         let only_for_bad_blocks = self.may_be_outdated(cx, key, slot);
+
         let per_block = || data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
         let well_formed = covers(&data.runs, key.range())
             && per_block().filter(|run| run.state == BlockState::Data).count() == data.payload.blocks()
             && data.checksums.len() == data.payload.blocks();
+        if !well_formed {
+            // The response contributes no block, and the remaining replicas decide.
+            self.read_next(cx, window, key, reading);
+            cx.dirty = true;
+            return;
+        }
+
         let mut payload_blocks = data.checksums.iter().enumerate();
-        for (block, run) in reading.blocks.iter_mut().zip(per_block()).filter(|_| well_formed) {
+        for (block, run) in reading.blocks.iter_mut().zip(per_block()) {
             let content = match run.state {
                 BlockState::Data => {
+                    // The rewrite computes new checksums, which would make damaged data look intact everywhere.
                     let intact = payload_blocks.next().filter(|(i, checksum)| {
                         Checksum::of(cx.cluster, data.payload.block(*i)) == **checksum
                     });
@@ -284,10 +331,13 @@ impl Reconciler {
                 BlockState::Absent => (!self.has_parents).then_some(Content::Zero),
                 BlockState::Bad => None,
             };
+
             let takes_older = key.generation == self.oldest || Bug::ReconcileIntoNew.is_enabled();
             let in_this_generation =
                 if takes_older { run.generation > self.sealed } else { run.generation == key.generation };
             block.absent += u8::from(!in_this_generation);
+
+            // Replicas are read from the best to the worst, so the first content that is found stays.
             if only_for_bad_blocks && !block.bad {
                 block.outdated += u8::from(in_this_generation && run.state == BlockState::Data);
             } else if in_this_generation {
@@ -297,6 +347,7 @@ impl Reconciler {
                 block.older = block.older.take().or(content);
             }
         }
+
         self.read_next(cx, window, key, reading);
         cx.dirty = true;
     }

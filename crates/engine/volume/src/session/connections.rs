@@ -27,12 +27,15 @@ impl Session {
             Some(_) => self.detector.connection_ending(&self.cx, &self.window, node),
             None => {}
         }
+
+        // A new connection can replace the old one without a disconnect in between.
         self.connection_lost(node);
         self.with_chain(|chain| chain.connected(now, id));
         let restarted = self.cx.peers.connect(now, node, connection, process);
         for hello in drives {
             self.cx.peers.add_drive(now, hello.drive, id);
         }
+
         let mut report_outdated = false;
         for drive in self.cx.peers[node].drives.clone() {
             self.cx.peers.apply_handshake(now, drive, self.cx.branch, drives);
@@ -45,6 +48,8 @@ impl Session {
             report_outdated |= self.cx.members.is_required(drive) && (restarted || new_doubt);
         }
         if restarted {
+            // The source may have lost writes that it has listed. Attempts with a target on this node have already
+            // ended with the connection.
             self.abort_attempts(|cx, attempt| {
                 cx.peers[attempt.source_drive(cx)].node == node && attempt.source_process != process
             });
@@ -52,6 +57,8 @@ impl Session {
         if report_outdated && self.cx.is_recovering() {
             self.restart_recovery();
         }
+
+        // Resending comes last, because a restart of recovery turns it into a new fence.
         self.cx.dirty = true;
         self.cx.flush_dirty = true;
         for drive in self.cx.peers[node].drives.clone() {

@@ -23,6 +23,7 @@ impl Session {
                 Phase::Creating => self.provisioner.advance_creation(cx),
                 Phase::Fencing if recovery.advance_fencing(cx) => {
                     self.reconciler = Reconciler::begin(cx, recovery, self.parents.is_some());
+                    // After a restart of recovery, a drive's earlier position may predate a power loss.
                     flusher.assume_flushed(cx, Version::ZERO);
                 }
                 Phase::Reconciling if self.reconciler.advance(cx, window) => {
@@ -69,11 +70,14 @@ impl Session {
         cx.peers.drives().for_each(|drive| self.flusher.forget_begun(drive));
         cx.peers.drives().for_each(|drive| self.comparer.add_drive(cx, drive));
         self.recovery.discard_reports();
+
         let reconciler = std::mem::take(&mut self.reconciler);
         self.seal.begin_serving(cx, &self.window, reconciler.is_sealing());
         if reconciler.rewritten() > 0 {
             cx.notice(Notice::Reconciled { extents: reconciler.rewritten() });
         }
+
+        // Configurations and watermarks are announced only while serving, so the phase changes first.
         cx.enter(Phase::Serving);
         // The previous session may have ended before it announced a membership change.
         cx.members.announce_degraded();
