@@ -73,6 +73,7 @@ impl Comparer {
         if cx.peers[drive].uncompared {
             let chunks = cx.members.chunks_on(drive);
             self.pending.extend(chunks);
+            // A fingerprint from before the drive's new mount may describe data that it has lost since.
             self.rounds.retain(|chunk, _| !chunks.contains(chunk));
             self.marks_due = true;
         }
@@ -95,6 +96,7 @@ impl Comparer {
     }
 
     pub fn pause(&mut self, cx: &mut Context, chunk: ChunkIndex, op: OpId) {
+        debug_assert!(self.pending.contains(&chunk), "no round would begin for the write that waits");
         self.paused.entry(chunk).or_default().push(op);
         cx.dirty = true;
     }
@@ -144,6 +146,9 @@ impl Comparer {
             // A replica that is being dropped is not waited for.
             let sound = cx.sound_replicas(chunk);
             round.fingerprints.retain(|&slot, _| sound.contains(slot));
+
+            // The round is void if nothing is left to compare, or if a replica has become sound without being
+            // asked. The chunk stays pending.
             if sound.len() < 2 || !round.queried.is_superset(sound) {
                 continue;
             }
@@ -151,6 +156,8 @@ impl Comparer {
                 self.rounds.insert(chunk, round);
                 continue;
             }
+
+            // An overtaken round has cost the drives as much as any other, so it is charged too.
             let extents = round.fingerprints.values().map(|fingerprint| fingerprint.extents).max();
             self.hashed = self.hashed.saturating_add(extents.unwrap_or(0).saturating_add(ROUND_COST));
             if !round.overtaken && judge(cx, chunk, &round.fingerprints) {
@@ -173,16 +180,25 @@ impl Comparer {
         if tick {
             self.hashed = 0;
         }
+
+        // A guest is waiting for these chunks, so the budget does not apply.
         for chunk in self.paused.keys().copied().chain(awaited).collect::<BTreeSet<_>>() {
             self.examine(cx, window, chunk);
         }
+
+        // A close does not wait for the rest. The drives keep their marks, and the next session compares them.
         if cx.phase != Phase::Serving {
             return;
         }
+
         for _ in 0..SCAN_LIMIT.min(self.pending.len()) {
-            let next = self.pending.range(self.scan_from..).next().or(self.pending.first()).copied();
-            let may_begin = self.rounds.is_empty() && self.hashed < EXTENTS_PER_TICK;
-            let Some(chunk) = next.filter(|_| may_begin) else { break };
+            // Hashing delays the drives' guests, so background rounds run one at a time and within the budget.
+            if !self.rounds.is_empty() || self.hashed >= EXTENTS_PER_TICK {
+                break;
+            }
+            let next = self.pending.range(self.scan_from..).next().or(self.pending.first());
+            let Some(&chunk) = next else { break };
+
             // A survey compares empty chunks far more cheaply.
             if surveyor.is_excluded(chunk) || !cx.awaits_comparison(chunk) {
                 self.examine(cx, window, chunk);
@@ -190,6 +206,7 @@ impl Comparer {
             // The scan returns to a chunk after its round, to remove it.
             self.scan_from = ChunkIndex(chunk.0 + u32::from(self.rounds.is_empty()));
         }
+
         if self.pending.is_empty() && std::mem::take(&mut self.marks_due) {
             clear_marks(cx);
         }
@@ -200,17 +217,22 @@ impl Comparer {
         if !self.pending.contains(&chunk) || self.rounds.contains_key(&chunk) {
             return;
         }
+
         let members = &cx.members[chunk];
         let uncompared = members.select(members.in_sync, |replica| cx.peers.is_uncompared(replica));
         if uncompared.is_empty() || members.in_sync.len() == 1 {
             // The last replica of several stays uncompared, so that the health warning stays too.
-            for slot in uncompared.iter().filter(|_| cx.attached.settings.copies == 1).collect::<Vec<_>>() {
-                cx.members.mark_compared(&cx.peers, chunk, slot);
+            if cx.attached.settings.copies == 1 {
+                for slot in uncompared.iter() {
+                    cx.members.mark_compared(&cx.peers, chunk, slot);
+                }
             }
             self.pending.remove(&chunk);
             self.marks_due = true;
             return;
         }
+
+        // A write that only some replicas have applied would make a healthy one differ, and be dropped.
         let queried = cx.sound_replicas(chunk);
         let ready = cx.awaits_comparison(chunk)
             && members.replicas(queried).all(|replica| cx.peers.is_reachable(replica.drive))
@@ -218,6 +240,7 @@ impl Comparer {
         if !ready {
             return;
         }
+
         self.last_number += 1;
         let id = RoundId { chunk, number: self.last_number };
         self.rounds.insert(chunk, Round { id, queried, fingerprints: BTreeMap::new(), overtaken: false });
@@ -235,10 +258,15 @@ impl Comparer {
 
 /// Marks each replica as compared or as outdated. Returns true if any is outdated.
 fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fingerprint>) -> bool {
+    assert!(fingerprints.len() >= 2, "a replica would count as compared with itself");
+
+    // A compared replica is known to be complete. Uncompared ones cannot outvote it, because several drives may
+    // have lost the same write.
     let is_compared = |slot: Slot| !cx.peers.is_uncompared(&cx.members[chunk][slot]);
     let any_compared = fingerprints.keys().any(|&slot| is_compared(slot));
     let candidates = fingerprints.iter().filter(|&(&slot, _)| is_compared(slot) || !any_compared);
     let best = best_hash(&candidates.map(|(_, fingerprint)| *fingerprint).collect::<Vec<_>>());
+
     let mut any_outdated = false;
     for (&slot, fingerprint) in fingerprints {
         if Some(fingerprint.hash) == best {
@@ -279,6 +307,7 @@ pub(crate) fn mark_outdated(cx: &mut Context, chunk: ChunkIndex, slot: Slot) {
 fn clear_marks(cx: &mut Context) {
     for drive in cx.peers.drives() {
         cx.peers.release_watermark(drive);
+
         let chunks = cx.members.chunks_on(drive);
         let is_compared = |&chunk: &ChunkIndex| {
             cx.members[chunk].in_sync_on(drive).is_some_and(|replica| !cx.peers.is_uncompared(replica))

@@ -102,9 +102,13 @@ impl Surveyor {
         if self.is_active() || cx.now < self.search_after {
             return;
         }
+
+        // Comparisons go first: writes wait for them, and a replica that awaits one cannot be the source of a
+        // resync.
         let batch = next_batch(uncompared, &mut self.uncompared_from);
         let mut searched = batch.len();
         let mut chunks = self.select(cx, window, batch, plan_comparison);
+
         let can_resync =
             cx.members.census().can_resync(cx.attached.settings.copies, |d| cx.peers.is_reachable(d));
         if chunks.is_empty() && can_resync && !resync.is_full() {
@@ -112,6 +116,7 @@ impl Surveyor {
             searched += batch.len();
             chunks = self.select(cx, window, batch, |cx, chunk| plan_resync(cx, chunk, detector, resync));
         }
+
         if !chunks.is_empty() {
             self.survey = Some(Survey::send(cx, chunks, provisioner));
         } else if searched >= LONG_SEARCH {
@@ -200,6 +205,8 @@ impl Surveyor {
                 Some(Occupancy::Empty) => {}
                 Some(Occupancy::Missing) if is_target => _ = survey.missing.insert(chunk, slot),
                 _ if Bug::SurveyIgnoresSource.fires_if(|| !is_target) => {}
+                // Besides data, this covers a short response and a missing in-sync replica. Neither proves
+                // emptiness.
                 _ => self.exclude(chunk),
             }
         }
@@ -241,7 +248,9 @@ impl Surveyor {
         if !confirmed {
             return self.abandon(cx.now);
         }
+
         survey.lookup = None;
+        // A chunk whose configuration the response has changed has left the survey, and must get no record.
         let mut missing = std::mem::take(&mut survey.missing);
         missing.retain(|chunk, _| survey.chunks.contains_key(chunk));
         for (drive, replicas) in by_drive(cx, missing.into_iter()) {
@@ -263,12 +272,16 @@ impl Surveyor {
         if !survey.requests.is_empty() || survey.lookup.is_some() {
             return Vec::new();
         }
+
+        // All drives have responded. Targets without a record need two more steps: metad's confirmation, and then
+        // the creation.
         survey.missing.retain(|chunk, _| survey.chunks.contains_key(chunk));
         if !survey.missing.is_empty() {
             cx.look_up_chunks(survey.missing.keys().copied().collect());
             survey.lookup = Some(cx.rpc.last_token());
             return Vec::new();
         }
+
         let empty = std::mem::take(&mut survey.chunks);
         self.survey = None;
         cx.dirty = true;
@@ -278,6 +291,8 @@ impl Surveyor {
 
 impl Survey {
     fn send(cx: &mut Context, chunks: BTreeMap<ChunkIndex, Subject>, provisioner: &Provisioner) -> Survey {
+        assert!(chunks.len() <= METAD_BATCH, "the lookup of the missing targets would exceed one request");
+
         let size = provisioner.geometry_to_record(cx).size;
         let all =
             chunks.iter().flat_map(|(&chunk, subject)| subject.slots().iter().map(move |slot| (chunk, slot)));
@@ -346,6 +361,8 @@ fn accept_empty(
     for (chunk, subject) in chunks {
         match subject {
             Subject::Comparison(slots) => {
+                // The result says nothing about a replica that has become sound since, and must not rest on one
+                // that no longer is.
                 if slots == cx.sound_replicas(chunk) {
                     slots.iter().for_each(|slot| cx.members.mark_compared(&cx.peers, chunk, slot));
                 }
@@ -353,6 +370,7 @@ fn accept_empty(
             Subject::Resync { source, target } => {
                 let source = cx.members[chunk][source];
                 let target = cx.members[chunk][target];
+                // A drop or an ordinary attempt may have begun during the survey.
                 if !resync.is_changing(cx, chunk) && cx.is_readable(chunk, &source) {
                     resync.begin_empty(cx, chunk, target, source);
                     begun.push(chunk);
