@@ -152,6 +152,24 @@ impl Attempt {
     }
 }
 
+/// A chunk's resync target, as additions to the chunk's replica sets. Each set has at most one member.
+pub(crate) struct TargetSets {
+    /// The target, once writes need its acknowledgement.
+    pub required: SlotSet,
+    /// The target, once it is sent writes.
+    pub sent: SlotSet,
+}
+
+/// The outcome of [`Resync::refused`].
+pub(crate) enum AfterRefusal {
+    /// The attempt had already ended.
+    Obsolete,
+    /// The attempt waits for metad to confirm that the target should have a record.
+    Confirming,
+    /// The caller must fail the attempt.
+    Failed,
+}
+
 /// The session's follow-up to [`Resync::advance`].
 pub(crate) enum Action {
     Abort,
@@ -178,7 +196,8 @@ pub(crate) struct Resync {
     bytes_moved: u64,
     /// The copy rate in bytes per second, and the time and byte count of its last measurement.
     rate: u64,
-    measured: (Time, u64),
+    measured_at: Time,
+    measured_bytes: u64,
 }
 
 impl Resync {
@@ -199,11 +218,10 @@ impl Resync {
         self.attempts().filter(|attempt| matches(attempt)).map(|attempt| attempt.id).collect()
     }
 
-    /// The chunk's target as two sets: the first holds it if it is required, the second if it is sent writes.
-    pub fn target_sets(&self, chunk: ChunkIndex) -> (SlotSet, SlotSet) {
+    pub fn target_sets(&self, chunk: ChunkIndex) -> TargetSets {
         let from = |step| self.attempt(chunk).iter().filter(|a| a.step >= step).map(|a| a.target).collect();
         let required = if Bug::PromoteEarly.is_enabled() { SlotSet::EMPTY } else { from(Step::Copied) };
-        (required, from(Step::Ready))
+        TargetSets { required, sent: from(Step::Ready) }
     }
 
     /// Whether so many attempts await their promotion that no more may begin.
@@ -220,6 +238,8 @@ impl Resync {
         let is_flushing = self.attempts().any(|a| a.step == Step::Copied || a.awaits_flush())
             && !Bug::FlushMissesTarget.is_enabled();
         let others_follow = is_flushing || (self.copying() > 0 && !self.is_full());
+
+        // The deadline runs from the first attempt that waited, so a stream of later ones cannot postpone it.
         let until = self.gather_until.unwrap_or(now + GATHER_FOR);
         self.is_promoting = !others_follow || now >= until;
         let is_gathering =
@@ -241,7 +261,9 @@ impl Resync {
         let id = attempt.id;
         let target = attempt.target;
         let drive = attempt.target_drive(cx);
+
         let promote = match attempt.step {
+            // The target's messages end these two steps.
             Step::Begun | Step::Copying => {
                 return (cx.now.since(attempt.last_message) > TARGET_TIMEOUT).then_some(Action::Fail(id));
             }
@@ -252,10 +274,13 @@ impl Resync {
                 false
             }
             Step::Ready => {
+                // A full source may never acknowledge the older writes. The next attempt chooses another one.
                 return is_starved(cx, window, chunk, attempt.source_drive(cx)).then_some(Action::Abort);
             }
             Step::Copied if Bug::PromoteEarly.fires() => true,
             Step::Copied => {
+                // Unfinished writes now wait for the target by themselves. Only those that completed before it was
+                // required can be missing there.
                 if window.live(chunk).all(|(_, write)| !write.done || write.acked.contains(target)) {
                     attempt.step = Step::Flushing;
                     attempt.flush_up_to = window.last_seq();
@@ -264,7 +289,11 @@ impl Resync {
                 false
             }
             Step::Flushing => {
-                // A guest may be waiting for a chunk that is below its minimum.
+                // metad may commit the proposal at any moment, so the target must already be as good as an in-sync
+                // replica: flushed, bound by a lease, and aware of the volume's size.
+                //
+                // A chunk below its minimum does not wait for other attempts, because a guest may be waiting for
+                // it.
                 (self.is_promoting || cx.is_below_minimum(chunk))
                     && cx.peers.is_reachable(drive)
                     && (!attempt.awaits_flush() || Bug::FlushMissesTarget.fires())
@@ -275,12 +304,14 @@ impl Resync {
             }
             Step::Proposed => false,
         };
-        promote.then(|| {
-            attempt.step = Step::Proposed;
-            let state = Some(MemberState::InSync);
-            let cause = ChangeCause::Promoted(id.number);
-            Action::Propose(Change { slot: target, state, cause, only_if_down: vec![] })
-        })
+        if !promote {
+            return None;
+        }
+
+        attempt.step = Step::Proposed;
+        let state = Some(MemberState::InSync);
+        let cause = ChangeCause::Promoted(id.number);
+        Some(Action::Propose(Change { slot: target, state, cause, only_if_down: vec![] }))
     }
 
     /// The degraded chunks to examine in this round with their numbers of in-sync copies, the fewest first.
@@ -290,7 +321,9 @@ impl Resync {
         let has_room = self.attempts.len() < self.attempt_limit && cx.members.undecided().len() < METAD_BATCH;
         if has_room && cx.members.can_heal(cx.attached.settings.copies, |drive| cx.peers.is_reachable(drive))
         {
+            // A chunk that is only being moved has all its copies, and so comes after those that have lost one.
             for (&copies, chunks) in cx.members.degraded_by_copies() {
+                // Each group is scanned round-robin, so that chunks without a usable target cannot hide the others.
                 let from = self.scan_from.get(&copies).copied().unwrap_or_default();
                 let chunks = chunks.range(from..).chain(chunks.range(..from));
                 plan.extend(chunks.take(SCAN_LIMIT).map(|&chunk| (copies, chunk)));
@@ -346,6 +379,7 @@ impl Resync {
             }
             return;
         }
+
         let members = &cx.members[chunk];
         // A response from metad can be older than a notification that overtook it. If it wrongly lists a
         // reachable drive as down, nothing but a new request corrects that.
@@ -377,6 +411,12 @@ impl Resync {
     }
 
     fn begin(&mut self, cx: &Context, chunk: ChunkIndex, target: Replica, source: Replica) -> &mut Attempt {
+        assert!(target.slot != source.slot, "a stale replica would be promoted as a copy of itself");
+        debug_assert!(
+            !self.attempts.contains_key(&chunk),
+            "the running attempt would be taken for the new one"
+        );
+
         let source_process = cx.peers.node_of(source.drive).process.expect("the source is connected");
         self.last_number += 1;
         let id = AttemptId { chunk, number: self.last_number };
@@ -390,6 +430,7 @@ impl Resync {
             location: target.location,
             source_process,
             configuration: cx.members[chunk].number,
+            // The promotion resolves only this episode. A later power loss may cost the target the copied data.
             doubt_episode: cx.peers[target.drive].doubt_episode,
             uncompared_episode: (!cx.peers.is_uncompared(&source))
                 .then_some(cx.peers[target.drive].uncompared_episode),
@@ -414,6 +455,7 @@ impl Resync {
         let Some(attempt) = self.touch(cx.now, id) else { return };
         let drive = attempt.target_drive(cx);
         let Some(target_process) = cx.peers.node_of(drive).process else { return };
+
         let parameters = message::ResyncAttempt {
             number,
             epoch: cx.epoch,
@@ -427,9 +469,11 @@ impl Resync {
             target: attempt.location,
             target_process,
             accept_bad_blocks,
+            // A replica that has lost flushed writes may claim sealed views that it no longer has in full.
             compare_all: cx.attached.has_outdated || cx.members[chunk][attempt.target].lost_durable,
             size: provisioner.geometry_to_record(cx).size,
         };
+
         // A new size counts as recorded only once the drive has confirmed it.
         if provisioner.committed_growth(cx).is_none() {
             cx.peers.record_size(drive, parameters.size);
@@ -450,34 +494,40 @@ impl Resync {
     pub fn target_ready(&mut self, now: Time, id: AttemptId, window: &WriteWindow) -> Option<Slot> {
         let attempt = self.touch(now, id).filter(|attempt| attempt.step == Step::Begun)?;
         attempt.step = Step::Ready;
+        // This splits the writes: older ones reach the target through the source, and all others directly.
         attempt.first_seq = window.last_seq() + 1;
         attempt.ready_at = now;
         Some(attempt.target)
     }
 
-    /// Handles a refusal by the target. Returns true if the attempt has failed.
+    /// Handles a refusal by the target.
     ///
     /// A target without a replica record is usually new. But the replica may also have been deleted, perhaps
     /// with its volume, and a record created now would never be erased. So metad must confirm the location
     /// first. The target's process learns of any later deletion and then refuses the record. A new process
     /// ends the attempt.
-    pub fn refused(&mut self, cx: &mut Context, id: AttemptId, refusal: Refusal) -> bool {
-        let Some(attempt) = self.touch(cx.now, id) else { return false };
+    pub fn refused(&mut self, cx: &mut Context, id: AttemptId, refusal: Refusal) -> AfterRefusal {
+        let Some(attempt) = self.touch(cx.now, id) else { return AfterRefusal::Obsolete };
         let needs_record = refusal == Refusal::UnknownReplica && attempt.step == Step::Begun;
-        if needs_record {
-            attempt.confirm_after = Some(cx.rpc.last_token());
-            cx.look_up_chunks(vec![id.chunk]);
+        if !needs_record {
+            return AfterRefusal::Failed;
         }
-        !needs_record
+
+        attempt.confirm_after = Some(cx.rpc.last_token());
+        cx.look_up_chunks(vec![id.chunk]);
+        AfterRefusal::Confirming
     }
 
     /// Creates the target's replica record if the attempt was waiting for the lookup `by`, which has left the
     /// chunk's configuration unchanged.
     pub fn confirmed(&mut self, cx: &mut Context, chunk: ChunkIndex, by: Token, provisioner: &Provisioner) {
         let Some(attempt) = self.attempts.get_mut(&chunk) else { return };
-        if attempt.confirm_after.take_if(|after| by > *after).is_none() || attempt.step != Step::Begun {
+        // A lookup that was sent before the refusal may have been answered before the replica was deleted.
+        let is_confirmed = attempt.confirm_after.take_if(|after| by > *after).is_some();
+        if !is_confirmed || attempt.step != Step::Begun {
             return;
         }
+
         attempt.last_message = cx.now;
         let drive = attempt.target_drive(cx);
         let record = empty_record(cx, chunk, attempt.target);
@@ -503,6 +553,7 @@ impl Resync {
         attempt.step = Step::Copied;
         attempt.bytes_moved = bytes_moved;
         attempt.bytes_left = Some(0);
+
         let chunk = attempt.id.chunk;
         if !Bug::PromoteEarly.is_enabled() {
             window.acknowledge_copied(chunk, attempt.target, attempt.first_seq);
@@ -515,6 +566,7 @@ impl Resync {
     pub fn demand_flushes(&self, cx: &Context, window: &WriteWindow, flusher: &mut Flusher) {
         for attempt in self.attempts().filter(|attempt| attempt.step == Step::Flushing) {
             if attempt.awaits_flush() && !Bug::FlushMissesTarget.fires() {
+                // The copied data has no sequence numbers, so the target may look flushed although it is not.
                 flusher.force(attempt.target_drive(cx), attempt.flush_up_to);
             }
             flusher.demand(window, attempt.other_drives(cx), attempt.flush_up_to);
@@ -526,6 +578,7 @@ impl Resync {
     pub fn flush_begun(&mut self, cx: &Context, drive: DriveIx, flush: BegunFlush) {
         for attempt in self.attempts.values_mut().filter(|a| a.awaits_flush() && a.target_drive(cx) == drive)
         {
+            // The oldest flush is kept. On a busy drive, each newer one could be replaced before it completes.
             attempt.flush.get_or_insert(flush);
         }
     }
@@ -541,10 +594,12 @@ impl Resync {
 
     /// Ends the chunk's attempt unless its promotion has been proposed. Returns true if it ended.
     pub fn abort(&mut self, cx: &mut Context, chunk: ChunkIndex) -> bool {
+        // metad may still commit a proposed promotion, so only a new configuration ends such an attempt.
         let abortable = |a: &Attempt| a.step < Step::Proposed || Bug::TakeErrorAsUnchanged.is_enabled();
         if !self.attempt(chunk).is_some_and(abortable) {
             return false;
         }
+
         let attempt = self.end(cx, chunk).expect("checked above");
         // The target does not respond to the copy request of an attempt that has ended.
         cx.rpc.cancel(|call| matches!(call.purpose, Purpose::Copy(id) if id == attempt.id));
@@ -566,6 +621,8 @@ impl Resync {
     fn end(&mut self, cx: &mut Context, chunk: ChunkIndex) -> Option<Attempt> {
         let attempt = self.attempts.remove(&chunk)?;
         self.bytes_moved += attempt.bytes_moved;
+
+        // A new configuration may have given the slot to another replica, which knows nothing of the attempt.
         let replica = &cx.members[chunk][attempt.target];
         if !attempt.is_empty && !replica.vacant && replica.location == attempt.location {
             cx.send_to_replica(chunk, attempt.target, Request::ResyncEnd { number: attempt.id.number });
@@ -577,6 +634,9 @@ impl Resync {
     pub fn configuration_changed(&mut self, cx: &mut Context, chunk: ChunkIndex) {
         let Some(attempt) = self.end(cx, chunk) else { return };
         assert!(attempt.configuration < cx.members[chunk].number, "configuration numbers only increase");
+
+        // Another change may have won against the proposal. Only the target's new state shows which one was
+        // committed.
         let Replica { vacant, location, state, drive, .. } = cx.members[chunk][attempt.target];
         if attempt.step == Step::Proposed
             && !vacant
@@ -608,13 +668,14 @@ impl Resync {
 
     /// Updates the copy rate, at most once a second. Targets copy in bursts, so the rate is a moving average.
     pub fn measure_rate(&mut self, now: Time) {
-        let elapsed = now.since(self.measured.0);
+        let elapsed = now.since(self.measured_at);
         if elapsed >= Span::secs(1) {
-            let moved = u128::from(self.bytes_moved().saturating_sub(self.measured.1));
+            let moved = u128::from(self.bytes_moved().saturating_sub(self.measured_bytes));
             let latest = u64::try_from(moved * 1_000_000_000 / u128::from(elapsed.0)).unwrap_or(u64::MAX);
             let is_running = self.rate > 0 && latest > 0;
             self.rate = if is_running { self.rate / 4 * 3 + latest / 4 } else { latest };
-            self.measured = (now, self.bytes_moved());
+            self.measured_at = now;
+            self.measured_bytes = self.bytes_moved();
         }
     }
 

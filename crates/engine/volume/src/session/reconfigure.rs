@@ -10,7 +10,7 @@ use crate::index::DriveIx;
 use crate::membership::chunk::Chunk;
 use crate::membership::failure_detector::abandon_call;
 use crate::membership::{Change, MAX_UNDECIDED, METAD_BATCH};
-use crate::recovery::resync::{Action, Attempt, Step, end_doubt_if_resynced};
+use crate::recovery::resync::{Action, AfterRefusal, Attempt, Step, end_doubt_if_resynced};
 use crate::rpc::{AttemptId, MetaPurpose, Token};
 use proto::bugs::Bug;
 use proto::control::{ChangeCause, MetaRequest, MetaResponse, SessionSettings};
@@ -79,8 +79,8 @@ impl Session {
 
     /// Derives the chunk's replica sets again, and applies them to the writes in flight.
     pub(super) fn recompute(&mut self, chunk: ChunkIndex) {
-        let (also_required, also_sent) = self.resync.target_sets(chunk);
-        self.cx.members.recompute(chunk, also_required, also_sent);
+        let target = self.resync.target_sets(chunk);
+        self.cx.members.recompute(chunk, target.required, target.sent);
         self.settle_chunk(chunk);
     }
 
@@ -229,6 +229,7 @@ impl Session {
         if self.cx.phase != Phase::Serving {
             return;
         }
+
         self.resync.begin_round(self.cx.now);
         for AttemptId { chunk, .. } in self.resync.select(|_| true) {
             let Session { cx, resync, window, flusher, provisioner, .. } = self;
@@ -239,6 +240,8 @@ impl Session {
                 None => {}
             }
         }
+
+        // The change of generation would abort an attempt that began during a seal.
         if !self.seal.blocks_resync() || Bug::SealLeavesAttempt.is_enabled() {
             self.heal_degraded_chunks(leases);
             self.advance_survey();
@@ -251,6 +254,7 @@ impl Session {
             // From now on, this session knows the cause of every drop.
             self.cx.attached.has_outdated = false;
         }
+
         for (copies, chunk) in self.resync.plan_scan(&self.cx) {
             if !self.resync.scan_to(copies, chunk) {
                 return;
@@ -259,6 +263,8 @@ impl Session {
             if resync.is_changing(cx, chunk) {
                 continue;
             }
+
+            // A move adds the new copy before it removes the leaving one, so it never lowers the redundancy.
             if !cx.members[chunk].is_fully_replicated(cx.attached.settings.copies) {
                 // Writes that lack replicas must not also wait for the drives of other chunks.
                 let is_awaited =
@@ -287,8 +293,9 @@ impl Session {
     }
 
     pub(super) fn attempt_refused(&mut self, attempt: AttemptId, refusal: Refusal) {
-        if self.resync.refused(&mut self.cx, attempt, refusal) {
-            self.fail_attempt(attempt.number, refusal);
+        match self.resync.refused(&mut self.cx, attempt, refusal) {
+            AfterRefusal::Failed => self.fail_attempt(attempt.number, refusal),
+            AfterRefusal::Obsolete | AfterRefusal::Confirming => {}
         }
     }
 
@@ -296,8 +303,12 @@ impl Session {
     pub(super) fn fail_attempt(&mut self, number: u64, refusal: Refusal) {
         let attempt = self.resync.attempts().find(|a| a.id.number == number && a.step < Step::Proposed);
         let Some((chunk, target)) = attempt.map(|attempt| (attempt.id.chunk, attempt.target)) else { return };
+
+        // The abort sets a short delay, which the longer one of the failure must overwrite.
         self.abort_attempt(chunk);
         self.resync.record_failure(&mut self.cx, chunk, target, refusal);
+
+        // A snapshot may have been deleted. With the same list of views, the next attempt would fail too.
         if refusal == Refusal::UnknownView {
             self.seal.refresh_views(&mut self.cx);
         }

@@ -374,11 +374,13 @@ impl Session {
             MetaPurpose::Proposal(chunks) => self.proposal_request_ended(chunks, token),
             // metad announces each change only once, so a failed lookup must be repeated.
             MetaPurpose::Chunks(chunks) if unavailable => self.cx.members.queue_lookup(chunks),
-            MetaPurpose::Chunks(chunks) => {
-                for chunk in chunks.into_iter().filter(|_| has_configurations) {
+            MetaPurpose::Chunks(chunks) if has_configurations => {
+                for chunk in chunks {
                     self.resync.confirmed(&mut self.cx, chunk, token, &self.provisioner);
                 }
             }
+            // A refusal confirms no location. The volume may have been deleted.
+            MetaPurpose::Chunks(_) => {}
             MetaPurpose::Created => self.provisioner.report_failed(now, token),
             MetaPurpose::Detach if is_ok && self.cx.phase == Phase::Detaching => self.end(CloseReason::Clean),
             MetaPurpose::Detach => self.closer.detach_failed(now),
