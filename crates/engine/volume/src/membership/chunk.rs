@@ -130,9 +130,10 @@ impl Chunk {
     /// The replicas that count towards `min_in_sync`.
     pub fn counted(&self) -> SlotSet {
         let proposed = self.proposal.as_ref().and_then(|proposal| proposal.sets.last().copied());
-        proposed
-            .filter(|set| Bug::CountProposed.fires_if(|| *set != self.intersection))
-            .unwrap_or(self.intersection)
+        match proposed {
+            Some(set) if Bug::CountProposed.fires_if(|| set != self.intersection) => set,
+            _ => self.intersection,
+        }
     }
 
     /// The number of distinct nodes that hold these replicas. Copies and witnesses are counted by node,
@@ -175,6 +176,8 @@ impl Chunk {
     pub(super) fn adopt(&mut self, new: &Configuration, peers: &mut Peers, now: Time) -> SlotSet {
         let mut replaced = SlotSet::EMPTY;
         self.number = new.number;
+
+        // Writes in flight refer to replicas by slot, so slots are vacated and never shifted.
         for replica in &mut self.slots {
             match new.members.iter().find(|member| member.location == replica.location) {
                 Some(member) if !replica.vacant => replica.state = member.state,
@@ -184,6 +187,8 @@ impl Chunk {
                 }
             }
         }
+
+        // New members reuse vacant slots first, because a `SlotSet` has only eight bits.
         for member in &new.members {
             if self.members().any(|replica| replica.location == member.location) {
                 continue;
@@ -209,6 +214,7 @@ impl Chunk {
                 None => self.slots.push(replica),
             }
         }
+
         let members: SlotSet = self.members().map(|replica| replica.slot).collect();
         // `node_count` compares nodes only while the flag is set.
         self.shares_node = true;

@@ -88,6 +88,14 @@ pub(crate) struct Timeouts {
     pub calls: Vec<Token>,
 }
 
+/// The outcome of [`FailureDetector::revalidate`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Send,
+    /// The change is no longer justified, or metad would refuse it forever.
+    Withdraw,
+}
+
 /// A pass over the chunks that have a suspect replica. In a large volume, it takes several rounds of suspicion.
 #[derive(Clone, Debug, Default)]
 struct Sweep {
@@ -159,9 +167,11 @@ impl FailureDetector {
     /// lets handshakes through, so a node could otherwise reconnect forever without ever becoming overdue.
     pub fn connection_ending(&mut self, cx: &Context, window: &WriteWindow, node: NodeIx) {
         let timed_out = |since: Time| cx.now.since(since) >= RESPONSE_TIMEOUT;
+        // No request can have had its full time on a younger connection.
         if !timed_out(cx.peers[node].since.max(self.resumed_at)) {
             return;
         }
+
         for &drive in &cx.peers[node].drives {
             let old = window.iter().take_while(|(_, write)| timed_out(write.sent_at));
             let unacknowledged = old.filter(|(_, write)| {
@@ -198,6 +208,9 @@ impl FailureDetector {
         let gone = List::from_iter(
             cx.peers.drives().filter(|&drive| self.waits_in_vain(cx, drive) && can_spare(cx, drive)),
         );
+
+        // This pass overwrites every drive's flag, so a drive that has caught up is no longer overdue. The passes
+        // over calls and writes then only set flags.
         for drive in cx.peers.drives() {
             let is_gone = gone.contains(&drive);
             let node = cx.peers.node_of(drive);
@@ -213,6 +226,7 @@ impl FailureDetector {
             let is_silent = health.silent_connections >= MAX_SILENT_CONNECTIONS || (connected && is_gone);
             cx.peers.set_overdue(drive, is_silent || blocks_reads);
         }
+
         let mut timeouts = Timeouts::default();
         for (token, call) in cx.rpc.calls() {
             let limit = match call.purpose {
@@ -227,10 +241,13 @@ impl FailureDetector {
                 Purpose::Fetch(..) if gone.contains(&call.drive) => Span(0),
                 _ => RESPONSE_TIMEOUT,
             };
+
+            // The drive is not to blame for the time before it was connected, or while this process was suspended.
             let sent_at = call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at);
             if self.time_at_drive(cx, call.drive, sent_at) <= limit {
                 continue;
             }
+
             match call.purpose {
                 Purpose::BeginResync(attempt) | Purpose::CreateTarget(attempt) => {
                     timeouts.attempts.push(attempt);
@@ -246,6 +263,7 @@ impl FailureDetector {
             }
             cx.peers.set_overdue(call.drive, true);
         }
+
         timeouts.attempts.extend(self.find_write_timeouts(cx, window, resync));
         timeouts.attempts.sort_unstable();
         timeouts.attempts.dedup();
@@ -261,12 +279,16 @@ impl FailureDetector {
         let old = window.iter().take_while(|(_, write)| timed_out(write.sent_at.max(self.resumed_at)));
         for (seq, write) in old.filter(|(_, write)| write.live) {
             let chunk = &cx.members[write.chunk()];
+            // A refusal for lack of space is a response. Such a drive is full, not overdue.
             for &Replica { slot, drive, .. } in chunk.replicas(write.sent - write.acked - write.refused) {
                 // A write that was sent again on a new connection gets a new timeout.
                 let waited = self.time_at_drive(cx, drive, write.sent_at.max(cx.peers.node_of(drive).since));
                 if seq > self.drives[drive].timed_out_seq && waited <= RESPONSE_TIMEOUT {
                     continue;
                 }
+
+                // A late target only loses its attempt. Its timeout runs from `ready_at` at the earliest, because
+                // it may have been sent zero writes that are older.
                 if chunk.in_sync.contains(slot) {
                     cx.peers.set_overdue(drive, true);
                 } else if let Some(attempt) = resync.attempt(write.chunk()).filter(|a| timed_out(a.ready_at))
@@ -284,12 +306,19 @@ impl FailureDetector {
             return;
         }
         self.sampled_at = cx.now;
+
+        // Slowness is relative: if load slows down all drives, dropping one of them would not help.
         let mean = |drive, health: &DriveHealth| {
-            health.latency.checked_div(u64::from(health.samples)).filter(|_| cx.members.is_required(drive))
+            // No write waits for a drive that is not required, so it is neither judged nor a yardstick.
+            if !cx.members.is_required(drive) {
+                return None;
+            }
+            health.latency.checked_div(u64::from(health.samples))
         };
         let means = || self.drives.keys().filter_map(|drive| mean(drive, &self.drives[drive]));
         let fastest = means().min().unwrap_or(0).max(1);
         let measured = means().count();
+
         for drive in self.drives.keys() {
             let health = &self.drives[drive];
             let threshold =
@@ -364,6 +393,7 @@ impl FailureDetector {
 
     fn cause(&self, cx: &Context, recovery: &Recovery, chunk: ChunkIndex, slot: Slot) -> Option<ChangeCause> {
         let replica = &cx.members[chunk][slot];
+        // Known damage comes before silence, because it needs fewer witnesses.
         if replica.lost_durable {
             Some(ChangeCause::LostFlushed)
         } else if replica.deficient {
@@ -406,6 +436,7 @@ impl FailureDetector {
     pub fn continue_sweep(&mut self, cx: &Context, suspects: &[DriveIx]) -> BTreeSet<ChunkIndex> {
         let from = self.sweep.next.unwrap_or_default();
         let sets = suspects.iter().map(|&drive| cx.members.chunks_on(drive)).chain([cx.members.deficient()]);
+        // One chunk more than a batch is taken from each set, to learn where the next round continues.
         let mut batch: BTreeSet<ChunkIndex> =
             sets.flat_map(|chunks| chunks.range(from..).take(METAD_BATCH + 1)).copied().collect();
         self.sweep.next = batch.iter().nth(METAD_BATCH).copied();
@@ -427,9 +458,14 @@ impl FailureDetector {
         chunk: ChunkIndex,
         drive: DriveIx,
     ) -> Option<Change> {
-        let slot = cx.members[chunk].in_sync_on(drive).filter(|_| cx.members[chunk].proposal.is_none())?.slot;
+        let slot = cx.members[chunk].in_sync_on(drive)?.slot;
+        // A chunk changes one step at a time. A later sweep weighs this replica against the set that results.
+        if cx.members[chunk].proposal.is_some() {
+            return None;
+        }
+
         let cause = self.cause(cx, recovery, chunk, slot)?;
-        let Some(only_if_down) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+        let Some(evidence) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
             self.sweep.lacks_evidence = true;
             // The response includes metad's list of down drives, which may supply the evidence.
             if cx.now >= cx.members.look_up_after {
@@ -437,34 +473,38 @@ impl FailureDetector {
             }
             return None;
         };
-        Some(Change { slot, state: Some(MemberState::Stale), cause, only_if_down })
+        Some(Change { slot, state: Some(MemberState::Stale), cause, only_if_down: evidence.only_if_down() })
     }
 
     /// Updates the cause and evidence of a proposal before it is sent again. For example, a silent drive may
-    /// have reconnected in doubt. Returns false if the proposal must be withdrawn.
-    pub fn revalidate(&self, cx: &mut Context, recovery: &Recovery, chunk: ChunkIndex) -> bool {
-        let Some(proposal) = &cx.members[chunk].proposal else { return false };
+    /// have reconnected in doubt.
+    pub fn revalidate(&self, cx: &mut Context, recovery: &Recovery, chunk: ChunkIndex) -> Verdict {
+        let Some(proposal) = &cx.members[chunk].proposal else { return Verdict::Withdraw };
         let slot = proposal.subject;
         let change = &proposal.change;
+
+        // A new proposal has just been justified. Withdrawals and promotions need no evidence.
         if proposal.tries == 0 || proposal.withdrawn || matches!(change.cause, ChangeCause::Promoted(_)) {
-            return true;
+            return Verdict::Send;
         }
         // If the number of copies has been raised since, metad would refuse the removal forever.
         if change.cause == ChangeCause::Removed {
-            return cx.can_remove_leaving(chunk, |_| true);
+            return if cx.can_remove_leaving(chunk, |_| true) { Verdict::Send } else { Verdict::Withdraw };
         }
+
         // A drive that comes back after reporting a failure has still lost data.
         let Some(cause) = self.cause(cx, recovery, chunk, slot) else {
-            return change.cause == ChangeCause::Reported;
+            return if change.cause == ChangeCause::Reported { Verdict::Send } else { Verdict::Withdraw };
         };
         // If the drop relied on metad considering the drive down, metad would now refuse it forever.
-        let Some(only_if_down) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
-            return change.only_if_down.is_empty();
+        let Some(evidence) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+            return if change.only_if_down.is_empty() { Verdict::Send } else { Verdict::Withdraw };
         };
+
         let change = &mut cx.members.proposal_mut(chunk).expect("checked above").change;
         change.cause = cause;
-        change.only_if_down = only_if_down;
-        true
+        change.only_if_down = evidence.only_if_down();
+        Verdict::Send
     }
 
     /// Looks for evidence that justifies dropping a replica.
@@ -475,7 +515,7 @@ impl FailureDetector {
         chunk: &Chunk,
         slot: Slot,
         cause: ChangeCause,
-    ) -> Evidence {
+    ) -> Option<Evidence> {
         let silent_since = self.drives[chunk[slot].drive].silent_since;
         let long_silent =
             silent_since.is_some_and(|t| cx.now.since(t.max(self.resumed_at)) >= TIE_BREAK_AFTER);
@@ -485,6 +525,8 @@ impl FailureDetector {
     /// Adopts the findings of a complete sweep. Returns true once some chunk has had only replicas in doubt reachable
     /// for `ALL_IN_DOUBT_TIMEOUT`.
     pub fn end_sweep(&mut self, cx: &Context) -> bool {
+        assert!(!self.is_sweeping(), "the chunks that the sweep has not reached would be skipped");
+
         let sweep = std::mem::take(&mut self.sweep);
         self.lacks_evidence = sweep.lacks_evidence;
         let all_in_doubt = cx.is_serving() && sweep.all_in_doubt;
@@ -574,9 +616,23 @@ fn is_witness(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
         && (cx.is_serving() || recovery.report(replica.drive).is_some())
 }
 
-/// `None` if there is no evidence. Otherwise the drives that metad must consider down for the drop to be
-/// valid.
-type Evidence = Option<Vec<DriveId>>;
+/// The grounds on which a replica may be dropped.
+#[derive(Clone, Copy)]
+enum Evidence {
+    /// The session's own observations suffice.
+    Witnessed,
+    /// The drop is valid only if metad still considers this drive down when it commits the change.
+    MarkedDown(DriveId),
+}
+
+impl Evidence {
+    fn only_if_down(self) -> Vec<DriveId> {
+        match self {
+            Evidence::Witnessed => Vec::new(),
+            Evidence::MarkedDown(drive) => vec![drive],
+        }
+    }
+}
 
 /// Weighs the witnesses against a replica. `long_silent` means that it has not responded for `TIE_BREAK_AFTER`.
 fn evidence(
@@ -586,36 +642,44 @@ fn evidence(
     slot: Slot,
     cause: ChangeCause,
     long_silent: bool,
-) -> Evidence {
+) -> Option<Evidence> {
     let suspect = &chunk[slot];
     let others = chunk.intersection - SlotSet::of(slot);
     if Bug::DropWithoutEvidence.fires_if(|| !others.is_empty()) {
-        return Some(Vec::new());
+        return Some(Evidence::Witnessed);
     }
+
+    // A replica in doubt is normally no witness, because the suspect may hold the only copy of the writes that it
+    // lost. That does not matter if the loss has been accepted, or if the suspect has lost even flushed writes.
     let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
     let witnesses = chunk.node_count(chunk.select(others, |replica| {
         is_witness(cx, recovery, replica) && (accept_doubt || !cx.peers.is_in_doubt(replica))
     }));
     let is_connected = cx.peers.node_of(suspect.drive).connection.is_some();
     let copies = u32::from(cx.attached.settings.copies);
+
     match cause {
-        _ if witnesses > copies / 2 => Some(vec![]),
+        // The session is on the majority's side of any partition.
+        _ if witnesses > copies / 2 => Some(Evidence::Witnessed),
+        // These causes come from the drive's own responses, which a partition cannot produce.
         ChangeCause::InDoubt | ChangeCause::Reported | ChangeCause::LostFlushed if witnesses >= 1 => {
-            Some(vec![])
+            Some(Evidence::Witnessed)
         }
+        // metad has lost the drive too. The session's list may be outdated, so metad checks that again.
         ChangeCause::Disconnected | ChangeCause::Timeout
             if witnesses >= 1 && cx.peers.is_down(suspect.drive) =>
         {
-            Some(vec![suspect.location.drive])
+            Some(Evidence::MarkedDown(suspect.location.drive))
         }
         // The node itself says that it does not serve the drive, so this is no partition.
         ChangeCause::Disconnected if is_connected && others_suffice(cx, recovery, chunk, slot) => {
-            Some(vec![])
+            Some(Evidence::Witnessed)
         }
+        // Neither half is a majority. The long silence has given metad time to mark one of them down.
         ChangeCause::Disconnected | ChangeCause::Timeout
             if witnesses * 2 == copies && long_silent && wins_tie(cx, chunk, others) =>
         {
-            Some(vec![])
+            Some(Evidence::Witnessed)
         }
         _ => None,
     }
@@ -640,18 +704,21 @@ pub(crate) fn abandon_call(cx: &mut Context, token: Token) -> Option<Call> {
         drive.is_some_and(|drive| drive != call.drive && !cx.peers[drive].overdue)
     };
     let dropped = |chunk: ChunkIndex, slot| !cx.members[chunk].required.contains(slot);
+
     let abandon = match call.purpose {
         Purpose::Fetch(segment, slot) => has_alternative(segment.chunk, segment.tried | SlotSet::of(slot)),
         Purpose::Presence(section) => has_alternative(section.chunk, SlotSet::EMPTY),
         Purpose::Map(_, chunk) | Purpose::FindAbsent(chunk, _) | Purpose::FindWritten(chunk, _) => {
             has_alternative(chunk, SlotSet::EMPTY)
         }
+        // These requests concern one particular replica, so they are awaited for as long as it is required.
         Purpose::Verify(_, chunk, slot) | Purpose::Repair(_, chunk, slot) => dropped(chunk, slot),
         Purpose::Reconcile(key, slot) => dropped(key.chunk, slot),
         Purpose::Compare(round, slot) => dropped(round.chunk, slot),
         Purpose::CheckAbsence(_) => true,
         _ => false,
     };
+
     if !abandon {
         cx.rpc.restore(token, call);
     } else if !cx.rpc.is_pending(call.drive, |purpose| matches!(purpose, Purpose::Abandoned)) {

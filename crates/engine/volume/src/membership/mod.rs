@@ -163,24 +163,32 @@ impl Membership {
     ///
     /// Returns the slots that are now vacant or hold a new replica.
     pub fn adopt(&mut self, peers: &mut Peers, now: Time, index: ChunkIndex, new: &Configuration) -> SlotSet {
+        assert!(index <= self.end(), "chunks are found by position, so they must be added without gaps");
         Unit::Chunk.count(1);
         if index == self.end() {
             self.chunks.push(Chunk::default());
         }
+
+        // The per-drive counts and the census spare other events a scan of all chunks. The old members must be
+        // subtracted while their slots still name their drives.
         let chunk = &mut self.chunks[index.get()];
         for replica in chunk.members() {
             self.drives[replica.drive].chunks.remove(&index);
             self.drives[replica.drive].required -= u32::from(chunk.required.contains(replica.slot));
         }
         self.census.remove(chunk);
+
         let replaced = chunk.adopt(new, peers, now);
         self.census.add(chunk);
+        // The counts no longer include this chunk, so `recompute` must see every required replica as added.
         chunk.required = SlotSet::EMPTY;
+        // metad refuses a proposal that is based on an older number, so no copy of it can be committed any more.
         chunk.proposal = None;
         for replica in chunk.members() {
             self.drives[replica.drive].chunks.insert(index);
         }
         self.undecided.remove(&index);
+
         self.degraded_by_copies.retain(|_, chunks| {
             chunks.remove(&index);
             !chunks.is_empty()
@@ -204,6 +212,13 @@ impl Membership {
     /// and its resync target. The target is in `also_required` and `also_sent` once it has reached those
     /// stages.
     pub fn recompute(&mut self, chunk: ChunkIndex, also_required: SlotSet, also_sent: SlotSet) {
+        assert!(
+            also_sent.is_superset(also_required),
+            "a target would be required before it is ready for writes"
+        );
+
+        // Raft may hold any of these sets by now. A write must reach every replica that may be in sync, and a read
+        // may use only one that certainly is.
         let chunk = &mut self.chunks[chunk.get()];
         let proposed = chunk.proposal.as_ref().map_or(&[][..], |proposal| &proposal.sets);
         let union = match proposed.last() {
@@ -216,6 +231,7 @@ impl Membership {
             chunk.intersection = intersection;
             self.census.add(chunk);
         }
+
         let before = std::mem::replace(&mut chunk.required, union | also_required);
         chunk.fanout = chunk.required | also_sent;
         for added in chunk.replicas(chunk.required - before) {
@@ -231,15 +247,20 @@ impl Membership {
         let Change { slot: subject, state, cause, only_if_down } = change;
         let chunk = &mut self.chunks[index.get()];
         assert!(chunk.proposal.is_none(), "a chunk has at most one proposal at a time");
+        assert!(!chunk[subject].vacant, "a proposal about a replica that has left would change nothing");
+
         let mut members = vec![];
         let mut in_sync = SlotSet::EMPTY;
         for replica in chunk.members() {
             let state = if replica.slot == subject { state } else { Some(replica.state) };
-            members.extend(state.map(|state| Member { location: replica.location, state }));
-            if state.is_some_and(|state| state != MemberState::Stale) {
+            let Some(state) = state else { continue };
+            members.push(Member { location: replica.location, state });
+            // A leaving replica stays in sync until it is removed.
+            if state != MemberState::Stale {
                 in_sync.insert(replica.slot);
             }
         }
+
         chunk.proposal = Some(Box::new(Proposal {
             sets: vec![in_sync],
             change: ChunkChange { chunk: index, from: chunk.number, members, cause, only_if_down },
@@ -258,7 +279,10 @@ impl Membership {
         let members = self[chunk].configuration().members;
         let in_sync = self[chunk].in_sync;
         let Some(proposal) = self.proposal_mut(chunk) else { return };
+        assert!(!proposal.withdrawn, "the proposal's list of sets would grow with every retry");
+
         proposal.withdrawn = true;
+        // The original set stays listed, because its proposal may still reach metad first.
         proposal.sets.push(in_sync);
         proposal.change.members = members.to_vec();
         proposal.change.cause = ChangeCause::Withdrawn;
@@ -267,6 +291,7 @@ impl Membership {
 
     pub fn proposal_sent(&mut self, chunk: ChunkIndex, token: Token) {
         if let Some(proposal) = self.proposal_mut(chunk) {
+            assert!(proposal.request.is_none(), "the end of the outstanding request would go unnoticed");
             proposal.request = Some(token);
             proposal.tries += 1;
         }
@@ -361,6 +386,7 @@ impl Membership {
     /// Marks a replica as deficient because it refused a write for lack of space.
     pub fn mark_out_of_space(&mut self, chunk: ChunkIndex, slot: Slot) {
         let replica = &mut self.chunks[chunk.get()][slot];
+        // A replica that was already missing other data must not be forgiven when recovery restarts.
         replica.only_out_of_space |= !replica.deficient;
         replica.deficient = true;
         self.deficient.insert(chunk);
@@ -382,6 +408,7 @@ impl Membership {
         Unit::Chunk.count(self.chunks.len());
         for index in &self.deficient {
             let chunk = &mut self.chunks[index.get()];
+            // A replica whose drop has been proposed is outside the intersection, and keeps its mark.
             for slot in chunk.intersection.iter() {
                 chunk[slot].deficient &= !chunk[slot].only_out_of_space;
             }
@@ -393,6 +420,7 @@ impl Membership {
     pub fn mark_resynced(&mut self, chunk: ChunkIndex, slot: Slot, episode: u64) {
         self.census.remove(&self.chunks[chunk.get()]);
         let replica = &mut self.chunks[chunk.get()][slot];
+        assert!(replica.state != MemberState::Stale, "a replica would lose its marks without a promotion");
         replica.deficient = false;
         replica.lost_durable = false;
         replica.resynced_episode = episode;

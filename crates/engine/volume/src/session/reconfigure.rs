@@ -8,7 +8,7 @@ use crate::context::{Context, Phase};
 use crate::event::{CloseReason, Leases, Notice};
 use crate::index::DriveIx;
 use crate::membership::chunk::Chunk;
-use crate::membership::failure_detector::abandon_call;
+use crate::membership::failure_detector::{Verdict, abandon_call};
 use crate::membership::{Change, MAX_UNDECIDED, METAD_BATCH};
 use crate::recovery::resync::{Action, AfterRefusal, Attempt, Step, end_doubt_if_resynced};
 use crate::rpc::{AttemptId, MetaPurpose, Token};
@@ -36,12 +36,16 @@ impl Session {
             self.cx.attached.settings = settings;
             self.resync.settings_changed(self.cx.now);
         }
+
+        // Responses can be late or repeated. Adopting a known number again would forget a proposal that is still
+        // undecided.
         for (chunk, configuration) in chunks {
             let is_newer = |known: &Chunk| configuration.number > known.number;
             if self.cx.members.get(chunk).map_or(chunk == self.cx.members.end(), is_newer) {
                 self.adopt(chunk, &configuration);
             }
         }
+
         if settings_changed {
             // A lower minimum releases the writes that were waiting for replicas.
             let waiting: BTreeSet<ChunkIndex> = self.window.iter().map(|(_, write)| write.chunk()).collect();
@@ -57,17 +61,24 @@ impl Session {
         let previous =
             cx.members.get(chunk).into_iter().flat_map(|chunk| chunk.members().map(|replica| replica.drive));
         let in_doubt: Vec<DriveIx> = previous.filter(|&drive| cx.peers[drive].in_doubt).collect();
+
         let replaced = cx.members.adopt(&mut cx.peers, cx.now, chunk, configuration);
         if !replaced.is_empty() {
+            // A new replica must not inherit the acknowledgements of its slot's previous owner.
             self.window.forget_slots(chunk, replaced);
             self.reads.forget_tried(chunk);
         }
+
+        // The resync goes first: a promotion marks its target as compared, which saves the comparer a round.
         self.resync.configuration_changed(cx, chunk);
         self.comparer.configuration_changed(cx, chunk);
         self.provisioner.configuration_changed(cx, chunk);
         self.surveyor.configuration_changed(cx, chunk);
+
+        // The announcement leaves before `recompute` completes any write under the new set.
         cx.announce_configuration(chunk);
         self.recompute(chunk);
+
         for drive in in_doubt {
             // The replica that left may have been the last one on its drive that was not resynced.
             let remaining = self.cx.members.chunks_on(drive);
@@ -94,6 +105,7 @@ impl Session {
         for token in self.cx.rpc.timed_out_metad(self.cx.now) {
             self.metad_responded(token, MetaResponse::Unavailable);
         }
+
         let mut changes = vec![];
         let members = &self.cx.members;
         let is_due =
@@ -102,12 +114,15 @@ impl Session {
         let due: Vec<ChunkIndex> =
             members.undecided().iter().copied().filter(is_due).take(METAD_BATCH).collect();
         for chunk in due {
-            if !self.detector.revalidate(&mut self.cx, &self.recovery, chunk) {
+            if self.detector.revalidate(&mut self.cx, &self.recovery, chunk) == Verdict::Withdraw {
                 self.cx.members.withdraw(chunk);
                 self.recompute(chunk);
             }
-            changes.extend(self.cx.members[chunk].proposal.as_ref().map(|proposal| proposal.change.clone()));
+            if let Some(proposal) = &self.cx.members[chunk].proposal {
+                changes.push(proposal.change.clone());
+            }
         }
+
         if !changes.is_empty() {
             let cx = &mut self.cx;
             let chunks: Vec<ChunkIndex> = changes.iter().map(|change| change.chunk).collect();
@@ -134,9 +149,11 @@ impl Session {
 
     /// Acts on the requests that were refused or have timed out. Runs on every tick.
     pub(super) fn handle_timeouts(&mut self) {
+        // Refused flushes, queries and writes have no timers of their own, and are repeated from here.
         self.cx.flush_dirty = true;
         self.fail_calls(|call| call.refused);
         self.window.retry_refused(&mut self.cx);
+
         let timeouts = self.detector.find_timeouts(&mut self.cx, &self.window, &self.resync);
         for drive in timeouts.creations {
             self.provisioner.batch_timed_out(drive);
@@ -144,6 +161,7 @@ impl Session {
         for attempt in timeouts.attempts {
             self.attempt_refused(attempt, Refusal::ShuttingDown);
         }
+
         // A required target delays every flush, so it is given up if it is unreachable or does not flush in
         // time. A slow flush does no harm while nothing waits for one.
         let flush_awaited = self.requests.has_flushes() || self.seal.is_active() || self.closer.is_flushing();
@@ -153,6 +171,7 @@ impl Session {
         for attempt in self.resync.select(|attempt| blocks_flushes(attempt.target_drive(&self.cx))) {
             self.fail_attempt(attempt.number, Refusal::ShuttingDown);
         }
+
         for token in timeouts.calls {
             if let Some(call) = abandon_call(&mut self.cx, token) {
                 self.call_lost(call);
@@ -171,6 +190,7 @@ impl Session {
         if !self.detector.begin_round(&self.cx, is_idle) || self.cx.members.undecided().len() >= limit {
             return;
         }
+
         let mut dropped = Dropped::new();
         let suspects: Vec<DriveIx> =
             self.cx.peers.drives().filter(|&drive| self.detector.is_suspect(&self.cx, drive)).collect();
@@ -182,9 +202,12 @@ impl Session {
                 self.drop_if_failed(chunk, drive, &mut dropped);
             }
         }
+
+        // One notice per drive and cause, because a failed drive can hold thousands of replicas.
         for ((drive, _), (chunks, cause)) in dropped {
             self.cx.notice(Notice::Dropping { drive: self.cx.peers[drive].id, chunks, cause });
         }
+
         if self.detector.is_sweeping() {
             self.next_tick = self.cx.now + SWEEP_PAUSE;
         } else if self.detector.end_sweep(&self.cx) {
@@ -198,11 +221,14 @@ impl Session {
         use ChangeCause::{Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
         let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
         let cause = change.cause;
+
+        // The new configuration would end the attempt anyway, and the failed replica may be its source.
         self.abort_attempt(chunk);
         self.propose(chunk, change);
         if cause == TooSlow {
             self.detector.begin_holdoff(self.cx.now, drive);
         }
+
         let rank = [Disconnected, Timeout, Reported, InDoubt, LostFlushed, TooSlow]
             .iter()
             .position(|other| *other == cause);
