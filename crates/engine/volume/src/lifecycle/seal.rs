@@ -118,6 +118,8 @@ impl Seal {
     pub fn flush_demand(&self, window: &WriteWindow) -> Option<u64> {
         match self.step {
             Step::Preflushing(up_to) => Some(up_to),
+            // A flush covers only acknowledged writes, so one that began before the drain might have to be
+            // repeated.
             Step::Draining if window.is_drained() => Some(window.last_seq()),
             Step::Idle => self.undrained_up_to,
             _ => None,
@@ -125,6 +127,7 @@ impl Seal {
     }
 
     pub fn pause(&mut self, op: OpId) {
+        assert!(self.pauses_writes(), "the write would wait for the end of a pause that has not begun");
         self.paused.push(op);
     }
 
@@ -144,9 +147,11 @@ impl Seal {
     pub fn begin_serving(&mut self, cx: &mut Context, window: &WriteWindow, flushed: bool) {
         // The previous session may have written any generation up to the head at the time of the attach.
         cx.generation = cx.generation.max(cx.expected_generation());
+
         if flushed {
             self.drained = Generation(cx.generation.0 - 1);
         } else if cx.attached.views.first_unsealed() < cx.generation {
+            // An aborted seal has left older generations open, and their writes may not be flushed yet.
             self.undrained_up_to = Some(window.last_seq());
         }
     }
@@ -169,6 +174,7 @@ impl Seal {
     /// Handles the views that metad returned under this session's epoch.
     pub fn views_received(&mut self, cx: &mut Context, views: BranchViews) {
         self.refresh_wanted = false;
+        // Responses can overtake each other, and an older one could bring back a seal that has ended.
         if views.index > cx.attached.views.index {
             cx.attached.views = views;
         }
@@ -186,7 +192,13 @@ impl Seal {
     /// Moves to the generation that metad expects, because the seal was aborted or the whole group is
     /// drained.
     pub fn catch_up(&mut self, cx: &mut Context, window: &WriteWindow) {
+        assert!(
+            cx.expected_generation() > cx.generation,
+            "going back a generation would write into a snapshot"
+        );
+
         cx.generation = cx.expected_generation();
+        // After an abort, writes of the old generation may still be in flight. `check_undrained` waits for them.
         self.undrained_up_to = Some(window.last_seq());
         cx.dirty = true;
         cx.flush_dirty = true;
@@ -212,16 +224,21 @@ impl Seal {
 
     /// Begins the seal that metad has requested, if there is one.
     pub fn begin_if_requested(&mut self, cx: &mut Context, window: &WriteWindow) {
-        let ready = self.step == Step::Idle && cx.phase == Phase::Serving;
-        let Some(sealing) = cx.attached.views.sealing.filter(|_| ready) else { return };
+        if self.step != Step::Idle || cx.phase != Phase::Serving {
+            return;
+        }
+        let Some(sealing) = cx.attached.views.sealing else { return };
+
         self.step = if sealing.generation == cx.generation {
             Step::Waiting(cx.now)
         } else if sealing.generation < cx.generation && sealing.generation <= self.drained {
             // Recovery has already drained and flushed the generation.
             if sealing.group { Step::AwaitingGroup(cx.now) } else { Step::Confirming }
         } else {
+            // The session has left the generation without draining it. `check_undrained` must finish that first.
             return;
         };
+
         self.generation = sealing.generation;
         self.group = sealing.group;
         self.reported = false;
@@ -242,6 +259,7 @@ impl Seal {
                 cx.flush_dirty = true;
                 return Some(Action::AbortResyncs);
             }
+            // A pause would now only stall the guest until its deadline.
             Step::Preflushing(_) if is_obstructed(cx, window) => {
                 self.step = Step::Waiting(cx.now + POLL_INTERVAL)
             }
@@ -250,6 +268,7 @@ impl Seal {
                 self.paused_at = cx.now;
                 self.paused_seq = window.last_seq();
                 cx.flush_dirty = true;
+                // If the guest has written nothing since the preflush, the pause ends within this event.
                 return self.advance(cx, window, flusher);
             }
             Step::Draining => {
@@ -257,8 +276,10 @@ impl Seal {
                 if !obstructed && window.is_drained() && flusher.all_flushed(cx, window, window.last_seq()) {
                     return Some(Action::Finish);
                 } else if obstructed || cx.now >= self.deadline() {
+                    // The guest takes precedence. Nothing has been reported, so the old generation can continue.
                     self.resume(cx, Step::Waiting(cx.now + RETRY_INTERVAL));
                 } else {
+                    // The last write may just have finished, and only then is the final flush demanded.
                     cx.flush_dirty = true;
                 }
             }
@@ -269,13 +290,23 @@ impl Seal {
 
     /// Marks the generation as drained. A single volume continues in the next one.
     pub fn finish(&mut self, cx: &mut Context, window: &WriteWindow) {
+        let seeded = Bug::SealMissesWrite.is_enabled();
+        assert!(
+            seeded || window.last_seq() == self.paused_seq,
+            "the snapshot would hold a write from the pause"
+        );
+        debug_assert!(seeded || window.is_drained(), "a write in flight would change the snapshot");
+
         self.drained = cx.generation;
         self.request_after = cx.now;
+
         if self.group {
+            // If this volume resumed, a write that depends on its next one could enter another volume's snapshot.
             self.step = Step::AwaitingGroup(cx.now);
             self.paused_seq = window.last_seq();
             cx.dirty = true;
         } else {
+            // The guest need not wait for the report: metad has known the next generation since it began the seal.
             cx.generation.0 += 1;
             self.resume(cx, Step::Confirming);
         }
@@ -296,7 +327,12 @@ impl Seal {
     /// that, the drives can neither free nor merge their extents, and every further aborted seal would add to
     /// them.
     pub fn check_undrained(&mut self, cx: &mut Context, window: &WriteWindow, flusher: &Flusher) {
-        let Some(up_to) = self.undrained_up_to.filter(|_| self.step == Step::Idle) else { return };
+        // A seal in progress drains the older generations along with its own.
+        if self.step != Step::Idle {
+            return;
+        }
+        let Some(up_to) = self.undrained_up_to else { return };
+
         let previous = Generation(cx.generation.0 - 1);
         if window.is_drained_up_to(previous) && flusher.all_flushed(cx, window, up_to) {
             self.drained = self.drained.max(previous);
@@ -317,6 +353,7 @@ impl Seal {
         if self.requesting || cx.now < self.request_after || cx.phase >= Phase::Detaching {
             return;
         }
+
         let branch = cx.branch;
         let epoch = cx.epoch;
         let awaiting_group = self.awaiting_group_since().is_some();
@@ -325,6 +362,9 @@ impl Seal {
         } else {
             self.has_unreported_drain(cx).then_some(self.drained)
         };
+
+        // The response to a report carries the views too. A group's member polls for them, so that a lost
+        // notification cannot leave its guest paused.
         let request = match report {
             Some(generation) => MetaRequest::Sealed { branch, epoch, generation },
             None if self.refresh_wanted || awaiting_group || self.announced > cx.attached.views.index => {
@@ -332,8 +372,10 @@ impl Seal {
             }
             None => return,
         };
+
         cx.call_metad(MetaPurpose::Views(report), request);
         self.requesting = true;
+        // `request_ended` sets the next time, unless an event during the request asks for an earlier one.
         self.request_after = Time::NEVER;
     }
 

@@ -88,12 +88,15 @@ impl Session {
 
     pub(super) fn advance_seal(&mut self) {
         if self.cx.is_serving() {
+            // The generation changes before a pause ends, so that the paused writes stay out of a group's snapshot.
             if self.cx.expected_generation() > self.cx.generation {
                 self.abort_attempts_for_seal();
                 self.seal.catch_up(&mut self.cx, &self.window);
             }
             self.seal.end_if_obsolete(&mut self.cx);
+            // These writes are released before the next seal can begin another pause.
             self.send_resumed_writes();
+
             self.seal.begin_if_requested(&mut self.cx, &self.window);
             while let Some(action) = self.seal.advance(&mut self.cx, &self.window, &self.flusher) {
                 let finished = matches!(action, seal::Action::Finish);
@@ -105,6 +108,7 @@ impl Session {
                     self.seal.finish(&mut self.cx, &self.window);
                 }
             }
+
             self.send_resumed_writes();
             self.seal.check_undrained(&mut self.cx, &self.window, &self.flusher);
         }

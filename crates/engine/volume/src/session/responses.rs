@@ -384,7 +384,9 @@ impl Session {
             MetaPurpose::Created => self.provisioner.report_failed(now, token),
             MetaPurpose::Detach if is_ok && self.cx.phase == Phase::Detaching => self.end(CloseReason::Clean),
             MetaPurpose::Detach => self.closer.detach_failed(now),
-            MetaPurpose::Views(reported) => self.seal.request_ended(now, reported.filter(|_| has_views)),
+            MetaPurpose::Views(reported) if has_views => self.seal.request_ended(now, reported),
+            // Only a response with views shows that metad has recorded the report.
+            MetaPurpose::Views(_) => self.seal.request_ended(now, None),
             MetaPurpose::Space(round) => {
                 let granted = (!unavailable).then_some(is_ok);
                 self.jobs
