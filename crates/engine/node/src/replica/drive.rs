@@ -231,9 +231,11 @@ impl Drive {
     fn invalidates_inventory(&self, frame: &RequestFrame) -> Option<Refusal> {
         let branch = frame.scope.branch;
         let epoch = frame.scope.epoch;
+        // The restored metad has granted this epoch itself. Without a restore, every epoch passes.
         if epoch >= self.restored_epoch {
             return None;
         }
+
         let resized = |size| self.store.branch(branch).is_none_or(|stored| stored.size != size);
         match &frame.request {
             Request::ResyncBegin { attempt } => resized(attempt.size).then_some(Refusal::ResyncAborted),
@@ -242,6 +244,7 @@ impl Drive {
                 let adds_replica = chunks.iter().any(|new| self.store.replica(branch, new.chunk).is_none());
                 (adds_replica || resized(info.geometry.size)).then_some(Refusal::UnknownReplica)
             }
+            // A session that the inventory already shows may repeat its fence.
             Request::Fence { .. } => self
                 .stored_epoch(branch)
                 .is_some_and(|(stored, _)| epoch > stored)
@@ -271,13 +274,17 @@ impl Drive {
             (Request::Create { info, .. }, None) => info.geometry.size,
             _ => return None,
         };
-        let is_first = self.last_holder_fence.replace((branch, epoch)) != Some((branch, epoch));
+
+        // Several requests can arrive before the store has seen the first fence, and one fence is enough.
+        if self.last_holder_fence == Some((branch, epoch)) {
+            return None;
+        }
+        self.last_holder_fence = Some((branch, epoch));
+
+        // A session's own tokens and fence numbers start at 1, so it cannot mistake the report for one that it
+        // awaits.
         let scope = Scope { drive, branch, epoch, ..Scope::default() };
-        is_first.then_some(RequestFrame {
-            token: 0,
-            scope,
-            request: Request::Fence { number: 0, holder, size },
-        })
+        Some(RequestFrame { token: 0, scope, request: Request::Fence { number: 0, holder, size } })
     }
 
     /// Queues an admitted request for the store.

@@ -133,6 +133,7 @@ impl Resync {
     }
     /// Returns the progress that the next attempt may rely on, if there is any.
     fn into_progress(mut self) -> Option<Progress> {
+        // Extents finish in any order, but progress is a prefix. It ends at the first one with a fetch outstanding.
         let finished = match &self.stage {
             Stage::Begun => return None,
             Stage::Fetching { unfinished, .. } if !Bug::ResumePastUnfetched.fires() => {
@@ -140,6 +141,7 @@ impl Resync {
             }
             _ => self.compared,
         };
+
         // The target misses the writes between two attempts, so its head does not count.
         let held = match Bug::KeepAttempt.fires_if(|| finished > 0) {
             true => self.attempt.generation,
@@ -219,11 +221,14 @@ impl Resyncs {
         if of_branch.any(|(_, resync)| resync.attempt.epoch > attempt.epoch) {
             return;
         }
+
         let older = self.matching(|key, resync| {
             let same = resync.attempt.target == attempt.target && resync.attempt.chunk == attempt.chunk;
             key.branch == branch && (same || resync.attempt.epoch < attempt.epoch)
         });
         older.into_iter().for_each(|key| self.remove(key));
+
+        // Nothing is listed yet. The source may still lack writes that the target will never be sent.
         let number = attempt.number;
         let resync = Resync {
             progress: Progress::default(),
@@ -250,11 +255,14 @@ impl Resyncs {
         let key = AttemptKey { session, branch, number };
         let begun = self.attempts.get_mut(&key).filter(|resync| matches!(resync.stage, Stage::Begun));
         let Some((resync, (extents, claimed))) = begun.zip(start) else {
+            // The attempt or its replica is gone, or the request is a duplicate. Without a reply, the session would
+            // wait for its timeout.
             let reply = Reply::ResyncFailed { number, refusal: Refusal::ResyncAborted };
             let frame = ReplyFrame { token, branch, drive, reply };
             self.out.push_back(Output::Reply { source: session, frame });
             return;
         };
+
         resync.token = token;
         let ResyncAttempt { epoch, configuration, compare_all, .. } = resync.attempt;
         resync.progress = match self.interrupted.remove(&(drive, branch, chunk)) {
@@ -262,6 +270,7 @@ impl Resyncs {
             Some(earlier) if earlier.epoch == epoch && earlier.configuration == configuration => {
                 earlier.progress
             }
+            // The target may have lost flushed writes, so its claim to hold sealed views is worthless.
             _ if compare_all && !Bug::ClaimUncomparedViews.is_enabled() => {
                 Progress::new(extents, Generation(0))
             }
@@ -287,6 +296,7 @@ impl Resyncs {
     /// Fails the attempts and discards the progress on a drive that has failed or was mounted again, because it may
     /// have lost the fetched blocks.
     pub fn forget_drive(&mut self, drive: DriveId) {
+        // The order matters, because an attempt that fails leaves its progress behind.
         self.fail_matching(Refusal::DriveFailed, |resync| resync.attempt.target.drive == drive);
         self.interrupted.retain(|(target, ..), _| *target != drive);
     }
@@ -302,10 +312,13 @@ impl Resyncs {
     /// Drops an unfinished attempt, and keeps its progress.
     fn remove(&mut self, key: AttemptKey) {
         let Some(resync) = self.attempts.remove(&key) else { return };
+
+        // Late replies will find no token, so the attempt's share of the window must be returned here.
         self.tokens.retain(|_, (owner, _)| *owner != key);
         if let Stage::Fetching { unfinished, queued } = &resync.stage {
             self.in_flight -= unfinished.len() - queued.len();
         }
+
         let ResyncAttempt { epoch, configuration, chunk, target, .. } = resync.attempt;
         if let Some(progress) = resync.into_progress() {
             let interrupted = Interrupted { session: key.session, epoch, configuration, progress };
@@ -313,6 +326,7 @@ impl Resyncs {
         }
     }
     fn fail(&mut self, key: AttemptKey, refusal: Refusal) {
+        // The reply needs the attempt's token, so it comes first.
         self.reply_to_session(key, Reply::ResyncFailed { number: key.number, refusal });
         self.remove(key);
     }
@@ -363,6 +377,7 @@ impl Resyncs {
             Reply::Queued => return,
             _ => {}
         }
+
         let Some((key, purpose)) = self.tokens.remove(&token) else { return };
         match (purpose, reply) {
             (Purpose::TargetPage, Reply::Manifest { entries, end }) => self.on_target_page(key, entries, end),
@@ -380,6 +395,11 @@ impl Resyncs {
     /// Requests the target's next page, or finishes the attempt if no extent is left.
     fn list_page(&mut self, key: AttemptKey) {
         let resync = self.attempts.get_mut(&key).expect("the attempt exists");
+        let is_fetching =
+            matches!(&resync.stage, Stage::Fetching { unfinished, .. } if !unfinished.is_empty());
+        assert!(!is_fetching, "the target would be promoted without the unfinished extents of this page");
+
+        // A query has one base, so a page never spans extents that hold different views.
         let Some((end, held)) = resync.progress.range_of(resync.compared) else { return self.finish(key) };
         let ResyncAttempt { ref views, include_head, .. } = resync.attempt;
         // The newest view that the target has held may have been deleted since.
@@ -392,6 +412,7 @@ impl Resyncs {
             known: None,
             source_process: None,
         });
+
         resync.stage = Stage::Comparing { query: query.clone(), target: Vec::new() };
         self.request(key, Purpose::TargetPage, Request::Manifest(query));
     }
@@ -399,8 +420,11 @@ impl Resyncs {
     fn on_target_page(&mut self, key: AttemptKey, entries: Vec<ViewEntry>, end: u32) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         let Stage::Comparing { query, target } = &mut resync.stage else { return };
+
         query.extents.end = end;
+        // The digest lets the source confirm an equal page without sending it.
         query.known = Some(differences::digest(&entries));
+        // A source that has restarted must refuse, because it may have lost writes that it had acknowledged.
         query.source_process = Some(resync.attempt.source_process);
         *target = entries;
         let request = Request::Manifest(query.clone());
@@ -425,6 +449,8 @@ impl Resyncs {
         {
             return self.fail(key, Refusal::Invalid);
         }
+
+        // The source's page may be shorter. The target's entries beyond it would look like data to be removed.
         let target = &target[..target.partition_point(|entry| entry.extent < end)];
         if resync.progress.rests_on_claim()
             && !differences::have_same_base(source, target, query.base)
@@ -435,6 +461,7 @@ impl Resyncs {
             resync.compared = 0;
             return self.list_page(key);
         }
+
         let unfinished = differences::plan(source, target, query.base);
         resync.compared = end;
         if unfinished.is_empty() {
@@ -454,19 +481,25 @@ impl Resyncs {
         checksums: List<Checksum>,
         payload: Payload,
     ) {
+        // Another source or a repair may supply the block. The session accepts the loss only after several
+        // attempts.
         let lossy = self.attempts.get(&key).is_some_and(|resync| resync.attempt.accept_bad_blocks);
         if !lossy && runs.iter().any(|r| r.state == BlockState::Bad) {
             return self.fail(key, Refusal::BadBlock);
         }
+        // The runs come from a peer, and must describe exactly the requested blocks.
         if runs.iter().map(|r| u64::from(r.count)).sum::<u64>() != u64::from(fetch.range().count) {
             return self.fail(key, Refusal::Invalid);
         }
+
+        // The extent keeps its place in the window until it is applied, which bounds the payloads in memory.
         let Fetch { extent, view, blocks } = fetch;
         let token = self.token(key, Purpose::Apply(extent));
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         resync.bytes_moved += payload.len() as u64;
         let generation = match view {
             View::At(generation) => generation,
+            // A seal aborts the attempt, so the head is still the generation in which it began.
             View::Head => resync.attempt.generation,
         };
         let fetched = store::event::FetchedExtent {
@@ -493,16 +526,19 @@ impl Resyncs {
         if let Err(refusal) = result {
             return self.fail(key, refusal);
         }
+
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         let Stage::Fetching { unfinished, queued } = &mut resync.stage else { return };
         self.in_flight -= 1;
         resync.bytes_done += EXTENT as u64;
+
         if unfinished[&extent].is_empty() {
             unfinished.remove(&extent);
         } else {
             // The progress ends at the first unfinished extent, so an extent that was begun goes first.
             queued.push_front(extent);
         }
+
         if unfinished.is_empty() {
             self.list_page(key);
         }
@@ -514,6 +550,7 @@ impl Resyncs {
     /// Progress is also reported while comparing equal pages, because the session aborts an attempt that stays silent.
     fn report_progress(&mut self, now: Time, key: AttemptKey) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
+        // The first call only starts the interval, so a short attempt sends no report at all.
         if resync.progress_at == Time::ZERO {
             resync.progress_at = now + PROGRESS_INTERVAL;
         }
@@ -521,6 +558,7 @@ impl Resyncs {
             return;
         }
         resync.progress_at = now + PROGRESS_INTERVAL;
+
         let Resync { bytes_done, bytes_moved, .. } = *resync;
         let bytes_left = (resync.extents_left() * EXTENT) as u64;
         let progress = Reply::ResyncProgress { number: key.number, bytes_done, bytes_left, bytes_moved };
@@ -532,6 +570,8 @@ impl Resyncs {
         let later = self.attempts.range((self.last_read.map_or(Unbounded, Excluded), Unbounded));
         let next = later.chain(&self.attempts).find(|(_, resync)| resync.has_queued());
         let Some((&key, _)) = next else { return false };
+
+        // The extent leaves the queue until this fetch is applied, because each view builds on the one before it.
         let resync = self.attempts.get_mut(&key).expect("the attempt exists");
         let Stage::Fetching { unfinished, queued } = &mut resync.stage else { return false };
         let Some(extent) = queued.pop_front() else { return false };
@@ -539,6 +579,7 @@ impl Resyncs {
             unfinished.get_mut(&extent).and_then(VecDeque::pop_front).expect("a queued extent has a fetch");
         self.in_flight += 1;
         self.last_read = Some(key);
+
         let source_process = Some(resync.attempt.source_process);
         let read =
             Request::Read { view: fetch.view, range: fetch.range(), bypass_cache: false, source_process };
@@ -565,6 +606,8 @@ impl Resyncs {
     fn finish(&mut self, key: AttemptKey) {
         let Some(&Resync { bytes_moved, .. }) = self.attempts.get(&key) else { return };
         self.reply_to_session(key, Reply::ResyncFetched { number: key.number, bytes_moved });
+        // Unlike `remove`, this keeps no progress. The data is not flushed yet: the session sees to that before the
+        // promotion.
         self.attempts.remove(&key);
     }
 }
