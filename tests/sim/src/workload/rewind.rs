@@ -69,6 +69,19 @@ impl World {
         }
     }
 
+    /// Restores the trashed volumes that have points, in a run with an aged volume. The trash keeps a history for its
+    /// whole window, which may outlast such a run, and only a volume outside the trash can have it switched off.
+    pub fn restore_long_histories(&mut self) {
+        if self.scenario.points == 0 {
+            return;
+        }
+        let state = &self.metad.state;
+        let with_points = state.trash().iter().filter(|(id, _)| state.history(**id).next().is_some());
+        for name in Vec::from_iter(with_points.map(|(_, row)| row.volume.name.clone())) {
+            self.submit_admin(AdminRequest::VolumeRestore { name, to: None });
+        }
+    }
+
     pub fn switch_history_of(&mut self, name: String, is_on: bool) {
         let group = (self.scenario.operator.groups > 0).then(|| Value::Name("all".into()));
         let window = is_on.then_some(Value::Number(self.scenario.rewind_window.as_millis()));

@@ -60,6 +60,7 @@ impl World {
 
     pub fn operator_step(&mut self) {
         if matches!(self.phase, Phase::Recovery { .. }) {
+            self.restore_long_histories();
             self.switch_history(false);
             return self.free_space();
         }
