@@ -11,7 +11,7 @@
 use crate::format::layout::{HEADER_PAGES_MAX, Layout, Pages};
 use crate::ids::ReplicaIndex;
 use crate::write::op::Op;
-use proto::{BlockRange, Generation, List};
+use proto::{BlockRange, Generation, List, Time};
 use std::collections::VecDeque;
 
 /// Maximum batches that are sealed but not applied. A higher limit would produce smaller batches.
@@ -31,6 +31,8 @@ pub struct JournalPoint {
 
 /// A batch that is not applied yet.
 pub struct Batch {
+    /// When its writes were handed to the drive.
+    pub submitted_at: Time,
     pub ops: List<Op>,
     /// The pages of the operations' data, in order.
     pub payload: List<Pages>,

@@ -31,6 +31,7 @@ use crate::replica::retention;
 use crate::space::allocator::Allocator;
 use crate::space::reclaim::Reclaimer;
 use crate::state::Disk;
+use crate::write::service_time::ServiceTimes;
 use crate::write::watermarks::WatermarkWriter;
 use proto::Time;
 use proto::message::{Reply, Request};
@@ -65,6 +66,7 @@ pub struct Store {
     pub(crate) scrubber: Scrubber,
     discarder: Discarder,
     watchdog: Watchdog,
+    pub(crate) service_times: ServiceTimes,
     pub(crate) reporter: BadBlockReporter,
     pub(crate) survey: DamageSurvey,
 }
@@ -111,6 +113,7 @@ impl Store {
             scrubber: Scrubber::default(),
             discarder: Discarder::default(),
             watchdog: Watchdog::default(),
+            service_times: ServiceTimes::default(),
             reporter: BadBlockReporter::default(),
             survey: DamageSurvey::default(),
         }
@@ -381,7 +384,12 @@ impl Store {
     /// Passes the result of a finished read to the session or part that started it.
     pub(crate) fn finish_read(&mut self, job: &ReadJob) {
         match job.purpose() {
-            Purpose::Read { to, resync } => self.cx.reply(*to, job.read_reply(*resync)),
+            Purpose::Read { to, resync } => {
+                if *resync {
+                    self.service_times.on_bulk_work(self.cx.now);
+                }
+                self.cx.reply(*to, job.read_reply(*resync));
+            }
             Purpose::Verify { to, first_extent, next_stored } => {
                 let branch = self.cx.disk().records.branch(to.branch);
                 let has_parent = branch.is_some_and(|branch| branch.record.parent.is_some());

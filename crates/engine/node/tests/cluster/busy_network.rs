@@ -210,6 +210,29 @@ fn slow_drive_is_dropped_on_a_busy_network() {
 }
 
 #[test]
+fn drive_with_bulk_work_is_slow_only_if_none_of_its_writes_is_quick() {
+    for (has_bulk_work, has_quick_writes) in [(true, true), (true, false), (false, true)] {
+        let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
+        let mut guests = [Guest::writer(0, 4096, 1)];
+        for round in 0..9 {
+            cluster.host(3).extra_drive_latency = Span::millis(80);
+            if has_bulk_work {
+                cluster.metad.create(&format!("new{round}"), 400 << 24, &[1, 2, 3]);
+            }
+            run(&mut cluster, &mut guests, Span::millis(800));
+            drain(&mut cluster, &mut guests);
+            if has_quick_writes {
+                cluster.host(3).extra_drive_latency = Span(0);
+                cluster.write(1, 0, 0, &[1; 4096]);
+            }
+        }
+        let is_only_busy = has_bulk_work && has_quick_writes;
+        let expected = if is_only_busy { vec![] } else { vec![(drive_of(3), ChangeCause::TooSlow)] };
+        assert_eq!(drops(&cluster), expected, "bulk work: {has_bulk_work}, quick writes: {has_quick_writes}");
+    }
+}
+
+#[test]
 fn hung_drive_and_silent_peer_are_dropped_on_a_busy_network() {
     for silent in [false, true] {
         let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]; 4]);

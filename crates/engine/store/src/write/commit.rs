@@ -191,7 +191,8 @@ impl Store {
         );
         cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua });
 
-        cx.disk_mut().journal.push(Batch { ops, payload, writes_in_flight: 1 + data_writes, end });
+        let batch = Batch { submitted_at: cx.now, ops, payload, writes_in_flight: 1 + data_writes, end };
+        cx.disk_mut().journal.push(batch);
         if Bug::AckBeforeJournal.fires() {
             self.acknowledge_early(seq);
         }
@@ -206,6 +207,11 @@ impl Store {
             return;
         }
 
+        let submitted_at = batch.submitted_at;
+        self.service_times.on_batch_written(self.cx.now, submitted_at);
+        if !self.cx.backlog.is_empty() || !self.deleter.is_idle() || self.collector.is_freeing() {
+            self.service_times.on_bulk_work(self.cx.now);
+        }
         self.cx.durability.on_batch_written(self.cx.now, seq);
         if Bug::AckWithoutPrefix.fires_if(|| seq > self.cx.disk().journal.applied() + 1) {
             self.acknowledge_early(seq);
@@ -238,8 +244,7 @@ impl Store {
                 Completion::None => {}
                 Completion::Ack { extents, admitted_at } => {
                     // This time excludes the network, so a session can tell a slow drive from a busy link.
-                    let service_micros =
-                        u32::try_from(self.cx.now.since(admitted_at).0 / 1000).unwrap_or(u32::MAX);
+                    let service_micros = self.service_times.micros(self.cx.now, admitted_at);
                     let ack = Ack {
                         branch,
                         drive,
@@ -263,6 +268,7 @@ impl Store {
                     self.cx.reply(op.reply_to(token), Reply::Done);
                 }
                 Completion::Fetched { token, written } => {
+                    self.service_times.on_bulk_work(self.cx.now);
                     self.cx.emit(Effect::FetchApplied { token, result: Ok(written) })
                 }
 

@@ -22,5 +22,5 @@ pub mod flush;
 pub mod intake;
 pub mod op;
 pub mod resync;
-
+pub mod service_time;
 pub mod watermarks;

@@ -1,0 +1,39 @@
+//! The service time that an acknowledgement reports. Sessions drop a drive whose times are far above those of its peers.
+//!
+//! Bulk work, such as a rebuild, loads some drives much more than others, and a guest's write may wait behind it. Dropping
+//! a drive for that would cost another replica just when one is missing. A busy drive differs from a slow one in that
+//! some of its batches still complete quickly. While they do, the store does not report the longer waits.
+
+use proto::{Span, Time};
+
+/// A batch that completes within this time shows that the drive is sound. No session calls such a time slow.
+const QUICK: Span = Span::millis(20);
+/// How long bulk work or a quick batch is remembered. It spans the pauses of paced resyncs.
+const REMEMBERED_FOR: Span = Span::secs(2);
+
+/// Tells a busy drive from a slow one.
+#[derive(Default)]
+pub(crate) struct ServiceTimes {
+    busy_until: Time,
+    quick_until: Time,
+}
+
+impl ServiceTimes {
+    pub fn on_bulk_work(&mut self, now: Time) {
+        self.busy_until = now + REMEMBERED_FOR;
+    }
+
+    pub fn on_batch_written(&mut self, now: Time, submitted_at: Time) {
+        if now.since(submitted_at) <= QUICK {
+            self.quick_until = now + REMEMBERED_FOR;
+        }
+    }
+
+    /// Returns the microseconds to report for a write that completes now.
+    pub fn micros(&self, now: Time, admitted_at: Time) -> u32 {
+        let elapsed = now.since(admitted_at);
+        let is_only_busy = now < self.busy_until && now < self.quick_until;
+        let reported = if is_only_busy { elapsed.min(QUICK) } else { elapsed };
+        u32::try_from(reported.0 / 1000).unwrap_or(u32::MAX)
+    }
+}
