@@ -279,7 +279,7 @@ async fn probe_node(cluster: &DevCluster, node: Daemon) -> std::result::Result<(
         blockd.status(v1::BlockdStatusRequest {}).await.map_err(|status| status.message().to_owned())?;
     let drives = status.into_inner().drives;
     match drives.iter().find(|drive| drive.state() != api::v1::MountState::Serving) {
-        Some(drive) => Err(format!("drive {} is {}", drive.path, drive.state)),
+        Some(drive) => Err(format!("drive {} is {}", drive.path, drive.state())),
         None if drives.is_empty() && !has_no_drive_left(cluster, node) => Err("it has no drive yet".into()),
         None => Ok(()),
     }

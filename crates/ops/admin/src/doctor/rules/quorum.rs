@@ -90,7 +90,7 @@ fn without_leader(evidence: &Evidence, error: &Failure, up: usize, down: &[&Meta
     if up > down.len() {
         let summary =
             format!("The metads have no leader that responds, although {up} of {all} are reachable");
-        let states = evidence.metads.iter().map(|(id, metad)| format!("metad {id} is {}", metad.info.role));
+        let states = evidence.metads.iter().map(|(id, metad)| format!("metad {id} is {}", metad.info.role()));
         return Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
             .cause(list(&Vec::from_iter(states)))
             .remedy("check the network and firewalls between the metads, and their state directories")
