@@ -73,7 +73,7 @@ pub fn run(rows: &[Row], points: u32) -> Result<()> {
     limits.finish()
 }
 
-/// Returns the CPU time of the two nodes that stay. That of the third includes its mount, and is only printed.
+/// Returns the median CPU time of the two nodes that stay. That of the third includes its mount, and is only printed.
 fn resync(host: &Host, points: u32) -> Result<Duration> {
     let cluster = host.cluster(3).drive_size("16GiB").sparse_zeroes().start()?;
     cluster.create_volume("v", "256MiB")?;
@@ -85,16 +85,23 @@ fn resync(host: &Host, points: u32) -> Result<Duration> {
         cluster.ctl(&format!("snapshot create v@s{point}"))?;
     }
     cluster.wait_for_idle_drives()?;
+    // The nodes' periodic work takes longer than a resync, and falls into some of the runs.
+    let mut times = (1..=5).map(|byte| miss_block(&cluster, &mut guest, byte)).collect::<Result<Vec<_>>>()?;
+    let target = cpu_time(&cluster.pids(Some("blockd"))?[2..])?;
+    println!("{points} points: {times:.1?} on the sources, and {target:.1?} on the target with its start");
+    times.sort_unstable();
+    cluster.destroy().map(|()| times[times.len() / 2])
+}
+
+/// Writes one block while n3 is stopped. Returns the CPU time of the other nodes from its start until it is in sync.
+fn miss_block(cluster: &Cluster, guest: &mut Client, byte: u8) -> Result<Duration> {
     cluster.signal("n3", "TERM")?;
-    guest.write(0, &[1; 4096])?;
+    guest.write(0, &[byte; 4096])?;
     let sources = cluster.pids(Some("blockd"))?;
     let before = cpu_time(&sources)?;
     cluster.start("n3")?;
     cluster.wait_until_healed()?;
-    let used = cpu_time(&sources)? - before;
-    let target = cpu_time(&cluster.pids(Some("blockd"))?[2..])?;
-    println!("{points} points: {used:.1?} on the sources, and {target:.1?} on the target with its start");
-    cluster.destroy().map(|()| used)
+    Ok(cpu_time(&sources)? - before)
 }
 
 fn create(host: &Host, limits: &mut Limits) -> Result<()> {
