@@ -212,7 +212,12 @@ fn slow_drive_is_dropped_on_a_busy_network() {
 #[test]
 fn drive_with_bulk_work_is_slow_only_if_none_of_its_writes_is_quick() {
     for (has_bulk_work, has_quick_writes) in [(true, true), (true, false), (false, true)] {
-        let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
+        // Smaller drives would run out of slots for the new volumes' records.
+        let mut cluster = Cluster::with_drive_size(3, 512 << 20);
+        cluster.run(Span::millis(300));
+        let branch = cluster.metad.create("v", 16 << 20, &[1, 2, 3]);
+        wait_created(&mut cluster, branch, 1);
+        cluster.open(1, 0, "v");
         let mut guests = [Guest::writer(0, 4096, 1)];
         for round in 0..9 {
             cluster.host(3).extra_drive_latency = Span::millis(80);
