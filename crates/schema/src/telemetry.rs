@@ -28,7 +28,7 @@ fn quantile_of(buckets: &[f64; BUCKETS], quantile: f64) -> f64 {
         if rank <= *count {
             return lower + (upper - lower) * rank / count;
         }
-        rank = rank - count;
+        rank -= count;
         lower = upper;
     }
     lower

@@ -263,7 +263,7 @@ impl Runner {
         task.failures += u32::from(task.state == TaskState::Running);
         task.state = TaskState::Running;
         task.node = self.daemon.node.clone();
-        task.claims = task.claims + 1;
+        task.claims += 1;
         if task.started_ms == 0 {
             task.started_ms = self.daemon.now_ms();
         }

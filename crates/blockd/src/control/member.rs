@@ -78,8 +78,8 @@ impl ClusterSnapshot {
             self.drives.clone(),
             |status| status.drive,
             |whole, slice| {
-                whole.capacity = whole.capacity + slice.capacity;
-                whole.used = whole.used + slice.used;
+                whole.capacity += slice.capacity;
+                whole.used += slice.used;
                 whole.serving = whole.serving && slice.serving;
                 whole.failed = whole.failed || slice.failed;
                 whole.scrub_percent = whole.scrub_percent.min(slice.scrub_percent);

@@ -108,9 +108,9 @@ fn add_totals(sum: &mut IoTotals, more: IoTotals) {
     {
         let Some(more) = more else { continue };
         let sum = sum.get_or_insert_default();
-        sum.count = sum.count + more.count;
-        sum.bytes = sum.bytes + more.bytes;
-        sum.errors = sum.errors + more.errors;
+        sum.count += more.count;
+        sum.bytes += more.bytes;
+        sum.errors += more.errors;
         sum.latency_ns = sum.latency_ns.wrapping_add(more.latency_ns);
         sum.buckets.resize(sum.buckets.len().max(more.buckets.len()), 0);
         sum.buckets.iter_mut().zip(more.buckets).for_each(|(sum, more)| *sum += more);

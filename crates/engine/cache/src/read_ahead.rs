@@ -62,7 +62,7 @@ mod tests {
             if let Some(range) = reader.advance(position..position + 1, WINDOW) {
                 assert!(range.start == fetched && range.end <= position + 1 + 256 + 16, "{range:?}");
                 fetched = range.end;
-                fetches = fetches + 1;
+                fetches += 1;
             }
         }
         assert!(fetched == 1000 && fetches < 16, "{fetches} fetches up to {fetched}");

@@ -463,7 +463,7 @@ mod tests {
                     flushes = vec![];
                     scenario.lines.push(Line::Disconnected);
                     if matches!(s, Step::NewRun) {
-                        run = run + 1;
+                        run += 1;
                         sequence = 0;
                         scenario.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
                     }

@@ -260,7 +260,7 @@ impl Cli {
             if !self.report(&outcome) {
                 failed += 1;
             }
-            if done % 100 == 0 {
+            if done.is_multiple_of(100) {
                 eprintln!("{done} seeds, {failed} failed, {:.1} s", start.elapsed().as_secs_f64());
             }
             failed == 0 || self.keep_going

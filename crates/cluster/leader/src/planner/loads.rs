@@ -409,7 +409,7 @@ impl<'a> Loads<'a> {
         });
         self.drives.entry(chosen.to).and_modify(|load| {
             load.used = load.used.saturating_add(bytes);
-            load.replicas = load.replicas + 1;
+            load.replicas += 1;
             load.free_slots = load.free_slots.saturating_sub(1);
             load.accepts_replicas &= load.free_slots > 1;
         });

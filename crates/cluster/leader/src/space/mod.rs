@@ -202,7 +202,7 @@ impl Measurement {
         let chunks = state.chunks(counted.branch);
         let left = chunks.map_or(0, |c| c.count().saturating_sub(self.chunk));
         let (Some(chunks), 1..) = (chunks, left) else {
-            self.branch = self.branch + 1;
+            self.branch += 1;
             self.chunk = 0;
             return;
         };

@@ -63,7 +63,7 @@ impl CorruptionReporter {
         self.start_batch(now);
         self.recent.insert(block, now);
         let (count, first_offset) = self.unrecoverable.entry(block.0).or_insert((0, offset));
-        *count = *count + 1;
+        *count += 1;
         *first_offset = offset.min(*first_offset);
     }
 

@@ -162,7 +162,7 @@ impl Flatten {
     }
 
     fn next_section(&mut self) {
-        self.block = self.block + SCAN_BLOCKS;
+        self.block += SCAN_BLOCKS;
         self.inherited = None;
         self.end_round();
     }
@@ -247,7 +247,7 @@ impl Flatten {
     /// Returns the current section, or `None` at the end of the pass.
     fn section(&mut self, cx: &Context) -> Option<BlockRange> {
         if self.block >= inherited_blocks(cx, self.chunk) {
-            self.chunk.0 = self.chunk.0 + u32::from(self.block > 0);
+            self.chunk.0 += u32::from(self.block > 0);
             self.block = 0;
         }
         let remaining = inherited_blocks(cx, self.chunk).saturating_sub(self.block);

@@ -20,8 +20,8 @@ fn served(depth: usize, serves: impl Fn(u32, u32) -> usize) -> [usize; 3] {
                 && cost <= budget
             {
                 world.deliver_to_replica(0, NodeId(node));
-                budget = budget - cost;
-                *count = *count + cost;
+                budget -= cost;
+                *count += cost;
             }
             while world.deliver_to_session(0, NodeId(node)) {}
         }

@@ -164,7 +164,7 @@ impl Clients {
                 created_by: self.changes,
             }
         });
-        record.connections = record.connections + 1;
+        record.connections += 1;
         record.shard = shard;
         self.changes += u64::from(std::mem::take(&mut record.disconnected_secs) > 0);
         self.changes += u64::from(std::mem::take(&mut record.has_left));

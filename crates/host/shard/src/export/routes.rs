@@ -46,14 +46,14 @@ impl Routes {
         let location =
             locations.entry(name.into()).or_insert(Location { shard, exports: 0, last_closed: Time::ZERO });
         location.shard = shard;
-        location.exports = location.exports + 1;
+        location.exports += 1;
     }
 
     /// Reverses one call of [`Routes::opened`].
     pub fn closed(&self, now: Time, name: &str) {
         let mut locations = self.locked();
         if let Some(location) = locations.get_mut(name) {
-            location.exports = location.exports - 1;
+            location.exports -= 1;
             location.last_closed = now;
         }
         locations.retain(|_, location| location.exports > 0 || location.last_closed + RETENTION > now);

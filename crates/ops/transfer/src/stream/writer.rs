@@ -74,8 +74,8 @@ impl Writer {
         while length > 0 {
             let piece = length.min(ZERO_MAX);
             self.frame(out, Kind::Zero, Codec::Raw, (offset, piece), &[]);
-            offset = offset + piece;
-            length = length - piece;
+            offset += piece;
+            length -= piece;
         }
     }
     /// Appends the end frame, without which readers reject the stream as truncated.

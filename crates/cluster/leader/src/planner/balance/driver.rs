@@ -188,7 +188,7 @@ impl Service {
             }
             loads.choose_for_count(*branch, budget);
             cursor = BranchId(branch.0 + 1);
-            scanned = scanned + 1;
+            scanned += 1;
         }
         let chosen = loads.chosen().to_vec();
         let idle = chosen.is_empty() && self.planner.balance.is_settled();

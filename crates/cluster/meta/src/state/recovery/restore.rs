@@ -68,7 +68,7 @@ impl MetaState {
         for node in self.nodes.values_mut() {
             node.down_uptime_ms = uptime_ms;
             node.down = Some((at_ms, DownCause::NoHeartbeat));
-            node.changes = node.changes + 1;
+            node.changes += 1;
         }
         for drive in self.drives.values_mut() {
             // The drive's bounded mount history may no longer contain the mount that the backup confirmed

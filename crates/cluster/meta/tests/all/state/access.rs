@@ -26,7 +26,7 @@ fn a_token_expires_by_either_clock() {
     world.at_ms += 10 * HOUR_MS;
     create_token(&mut world, 1);
     // The cluster is off for an hour.
-    world.at_ms = world.at_ms + HOUR_MS;
+    world.at_ms += HOUR_MS;
     world.stopped_ms = HOUR_MS;
     assert_eq!(world.admin(enroll(1, 7, None)), Err(AdminRefusal::BadToken));
     create_token(&mut world, 2);
@@ -104,7 +104,7 @@ fn the_clock_is_not_steady_until_an_hour_after_a_jump() {
     let jump_ms = 300 * 24 * HOUR_MS;
     assert!(world.state.is_clock_steady(world.at_ms + 60_000));
     assert!(!world.state.is_clock_steady(world.at_ms + jump_ms), "no command has recorded the jump yet");
-    world.at_ms = world.at_ms + jump_ms;
+    world.at_ms += jump_ms;
     world.stopped_ms = jump_ms;
     world.internal(Op::Tick);
     assert!(!world.state.is_clock_steady(world.at_ms));

@@ -154,7 +154,7 @@ fn a_forced_migration_displaces_the_holder_once() {
 fn during_a_handover_the_volume_is_reserved_for_the_target() {
     let (mut world, volume, branch) = attached_on_1();
     // As in a real cluster, the wall clock is far ahead of the uptime.
-    world.at_ms = world.at_ms + 1_000_000;
+    world.at_ms += 1_000_000;
     world.stopped_ms = 1_000_000;
     assert_eq!(hand_over(&mut world, branch, 2, 2), MetaResponse::Ok);
     assert!(is_held(&world.attach(branch, 3, GUEST)), "the volume is reserved for node 2");

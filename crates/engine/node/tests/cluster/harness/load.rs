@@ -106,7 +106,7 @@ impl Load {
         }
         self.node = node;
         self.export = export;
-        self.client = self.client + 1;
+        self.client += 1;
         self.record(Entry::Attached { volume: VOLUME, client: self.client });
     }
 

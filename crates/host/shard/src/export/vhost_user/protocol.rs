@@ -46,7 +46,7 @@ pub fn serve(socket: &UnixStream, options: &Options, shards: &Group) -> std::res
             Ok(device) => break (shard, device),
             Err(refusal) => {
                 index = refusal.next_shard(moves).ok_or(refusal.message)?;
-                moves = moves + 1;
+                moves += 1;
             }
         }
     };
