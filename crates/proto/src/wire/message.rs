@@ -367,6 +367,8 @@ pub struct Ack {
     pub new_extents: u32,
     /// The time from the store's admission of the write to its completion, in microseconds. It includes no network
     /// delay.
+    ///
+    /// A drive that is busy with bulk work reports at most 20 ms, as long as some of its batches are that quick.
     pub service_micros: u32,
     /// Whether this write, and every write that the drive has acknowledged before it, survives a power loss without a
     /// flush. It is sent only if it holds for all acknowledgements of a frame.

@@ -64,7 +64,7 @@ enum Target {
     Holes,
 }
 
-/// What the cleaner needs from the store after a step.
+/// The work that the cleaner needs from the store after a step.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Awaits {
     Nothing,

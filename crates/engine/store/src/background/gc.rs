@@ -514,7 +514,7 @@ impl Disk {
         let oldest_view = branch.oldest_view(generation);
         let is_hidden = |view| self.visible_mask(extent, layer, view) == 0;
 
-        // An unsealed generation may belong to a snapshot that this drive has not heard of yet.
+        // An unsealed generation may belong to a snapshot whose retention list has not arrived yet.
         if generation >= list.first_unsealed {
             return Bug::LateListFrees.fires_if(|| branch.has_list() && oldest_view.is_none_or(is_hidden));
         }

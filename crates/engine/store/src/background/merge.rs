@@ -50,7 +50,7 @@ pub(crate) struct Merge {
     lock: LockId,
 }
 
-/// What has become of a copying merge after its read.
+/// The outcome of a copying merge after its read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MergeOutcome {
     /// Its entry is queued, and holds the lock until it is applied.

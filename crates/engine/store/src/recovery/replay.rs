@@ -196,7 +196,7 @@ impl Replay {
         let key = entry::key_of(raw);
 
         // The records are already in their final state, so the entry's replica may be gone, or may have been
-        // created anew after the entry.
+        // created again after the entry.
         let existed = |replica: &ReplicaIndex| {
             self.created_by.get(&disk.records.replica(*replica).slot).is_none_or(|created| *created < id)
         };

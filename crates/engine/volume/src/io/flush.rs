@@ -147,7 +147,7 @@ impl Flusher {
             Reason::Early => MAX_EARLY_IN_FLIGHT,
         };
 
-        // A skipped request needs no queue, because each round derives the demand anew.
+        // A skipped request needs no queue, because each round derives the demand again.
         let allowed = cx.now >= state.retry_after && state.requests.len() < limit;
         if allowed && cx.peers.is_reachable(drive) && !flushes_are_ignored(cx, drive) {
             let token = cx.call_drive(drive, Purpose::Flush, Request::Flush);
