@@ -13,7 +13,7 @@ use api::error;
 use openraft::ServerState;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
 /// How long a request waits for leadership to be confirmed before it is rejected.
@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone)]
 pub struct Leadership {
     id: MetadId,
-    raft: Raft,
+    rounds: Rounds,
     metrics: watch::Receiver<Metrics>,
     transport: Transport,
     elections: Elections,
@@ -35,6 +35,49 @@ pub struct Leadership {
     acting: Arc<watch::Sender<bool>>,
     /// When this process last applied an entry, or else when it started.
     applied_at: watch::Receiver<Instant>,
+}
+
+/// Runs one round of heartbeats at a time, on behalf of all requests that are waiting when it starts.
+///
+/// With a round for each request, a burst of requests would delay the heartbeats beyond their timeout. The
+/// retries would then keep the followers busy until the leader lost its quorum.
+#[derive(Clone)]
+struct Rounds(mpsc::UnboundedSender<oneshot::Sender<bool>>);
+
+impl Rounds {
+    /// Starts the task that calls `round`, which returns whether it succeeded. The task ends with the last clone.
+    fn spawn<F: Future<Output = bool> + Send>(mut round: impl FnMut() -> F + Send + 'static) -> Rounds {
+        let (sender, mut requests) = mpsc::unbounded_channel::<oneshot::Sender<bool>>();
+        tokio::spawn(async move {
+            let mut waiting = Vec::new();
+            while requests.recv_many(&mut waiting, usize::MAX).await > 0 {
+                let succeeded = round().await;
+                for request in waiting.drain(..) {
+                    // The request may have timed out.
+                    let _ = request.send(succeeded);
+                }
+            }
+        });
+        Rounds(sender)
+    }
+
+    /// Returns whether the next round succeeds. A round in progress does not count, because another leader may
+    /// have committed an entry since it started.
+    fn join_next(&self) -> impl Future<Output = bool> + use<> {
+        let (sender, outcome) = oneshot::channel();
+        // If the task has ended, the sender is dropped, which counts as a failed round.
+        let _ = self.0.send(sender);
+        async { outcome.await.unwrap_or(false) }
+    }
+}
+
+/// Returns whether a quorum acknowledges this leader, after waiting until the committed entries are applied.
+async fn contact_quorum(raft: Raft) -> bool {
+    // A deposed leader may never apply the entry that it waits for, which would block all later rounds.
+    let Ok(result) = tokio::time::timeout(CONFIRM_TIMEOUT, raft.ensure_linearizable()).await else {
+        return false;
+    };
+    result.inspect_err(|error| tracing::debug!(%error, "cannot confirm leadership")).is_ok()
 }
 
 fn applied(metrics: &Metrics) -> u64 {
@@ -78,7 +121,7 @@ impl Leadership {
         tokio::spawn(time_entries(metrics.clone(), sender));
         Leadership {
             id: transport.id,
-            raft,
+            rounds: Rounds::spawn(move || contact_quorum(raft.clone())),
             metrics,
             transport,
             elections,
@@ -163,12 +206,11 @@ impl Leadership {
                 if self.term().is_none() {
                     return self.redirect();
                 }
-                match self.raft.ensure_linearizable().await {
-                    Ok(_) => return Ok(()),
-                    // The leader has not committed an entry of its term yet, or it has lost its quorum. The
-                    // next attempt distinguishes the two.
-                    Err(e) => tracing::debug!(error = %e, "cannot confirm leadership; retrying"),
+                if self.rounds.join_next().await {
+                    return Ok(());
                 }
+                // The leader has not committed an entry of its term yet, or it has lost its quorum. The next
+                // attempt distinguishes the two.
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
@@ -204,6 +246,34 @@ impl Leadership {
             if let Ok(Err(_)) = wait.await {
                 return;
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn requests_share_the_first_round_that_starts_after_them() {
+        // Each round hands the test a sender for its outcome.
+        let (announce, mut started) = mpsc::unbounded_channel();
+        let rounds = Rounds::spawn(move || {
+            let (end, outcome) = oneshot::channel();
+            announce.send(end).unwrap();
+            async { outcome.await.unwrap() }
+        });
+        let early = rounds.join_next();
+        let first_round = started.recv().await.unwrap();
+        let late = Vec::from_iter((0..50).map(|_| rounds.join_next()));
+        drop(rounds);
+
+        first_round.send(true).unwrap();
+        started.recv().await.unwrap().send(false).unwrap();
+        assert!(started.recv().await.is_none(), "the late requests needed more than one round");
+        assert!(early.await);
+        for request in late {
+            assert!(!request.await, "a request used a round that had started before it");
         }
     }
 }
