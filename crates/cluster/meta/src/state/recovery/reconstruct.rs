@@ -73,7 +73,9 @@ struct Sources<'a> {
     state: &'a MetaState,
     recovery: &'a Recovery,
     row: Option<&'a Branch>,
-    chunks: Option<&'a Chunks>,
+    /// The configurations in the backup, by chunk. They are decoded once, because [`Chunks::get`] may decode a
+    /// whole page for each lookup.
+    chunks: Vec<Configuration>,
     reported: Vec<(DriveId, &'a BranchInventory)>,
 }
 
@@ -88,7 +90,7 @@ impl Sources<'_> {
     fn newest(&self, chunk: ChunkIndex) -> Option<Configuration> {
         let known = self.recovery.known_as_of(self.branch).0;
         let known = u32::try_from(known >> (64 - LINEAGE_BITS)).expect("a few bits");
-        let backup = self.chunks.and_then(|c| c.get(chunk)).map(|c| (known, c));
+        let backup = self.chunks.get(chunk.0 as usize).map(|c| (known, c.clone()));
         let found = self.reported.iter().filter_map(|(d, _)| self.replica(*d, chunk));
         let found = found.map(|(b, r)| (lineage(b.epoch), r.configuration.clone()));
         backup.into_iter().chain(found).max_by_key(|(l, c)| (*l, c.number)).map(|(_, c)| c)
@@ -250,21 +252,21 @@ impl MetaState {
         let recovery = self.recovery.as_ref()?;
         let reported = self.found_of(branch).filter(|(d, _)| recovery.reported.contains(d)).collect();
         let row = self.branches.get(&branch);
-        let chunks = self.chunks.get(&branch);
+        let chunks = self.chunks.get(&branch).into_iter().flat_map(Chunks::iter).map(|(_, c)| c).collect();
         Some(Sources { branch, state: self, recovery, row, chunks, reported })
     }
 
     /// Reconstructs a branch, or returns the reason why that is not possible yet.
     pub(super) fn reconstruct(&self, branch: BranchId) -> Result<Reconstructed, Blocker> {
-        let sources = self.sources(branch).ok_or(Blocker::Missing)?;
         let unreported = self.unreported_drives();
-        if sources.row.is_some() && !unreported.is_empty() {
+        if self.branches.contains_key(&branch) && !unreported.is_empty() {
             // A known branch may have grown onto drives that no known configuration names, so wait for all of
             // them.
             return Err(Blocker::Drives(unreported));
         }
+        let sources = self.sources(branch).ok_or(Blocker::Missing)?;
         let mut geometry = sources.geometry().ok_or(Blocker::Missing)?;
-        let expected = geometry.chunks().max(sources.chunks.map_or(0, Chunks::count));
+        let expected = geometry.chunks().max(self.chunks.get(&branch).map_or(0, Chunks::count));
         let mut chunks = sources.reconstruct_chunks(expected)?;
         geometry.size = geometry.size.min(chunks.len() as u64 * geometry.chunk_bytes());
         if sources.reported.is_empty() && sources.is_being_created() {

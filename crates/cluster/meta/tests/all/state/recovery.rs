@@ -980,3 +980,23 @@ fn recovery_follows_a_drive_that_has_moved_since_the_backup() {
     assert_eq!(world.states(branch, 0), [InSync; 3]);
     assert_eq!(world.config(branch, 0).members[2].location.node, NodeId(4));
 }
+
+#[test]
+fn reconstruction_costs_a_few_visits_per_chunk_even_if_neighbours_differ() {
+    const CHUNKS: u16 = 256;
+    let mut world = World::with_nodes(4);
+    let mut create = world.create_op("v", u64::from(CHUNKS) * 16 * MIB, &[1, 2, 3]);
+    let Op::VolumeCreate { plan, .. } = &mut create else { panic!("another command") };
+    // As after a rebuild, each chunk is a run of its own.
+    plan.groups.push([1, 2, 4].map(drive_of).to_vec());
+    plan.chunks = (0..CHUNKS).map(|chunk| chunk % 2).collect();
+    world.admin(create).expect("the volume is created");
+    let branch = world.lookup("v").1;
+    let truth = restore_current(&mut world);
+    report_from(&mut world, &truth, &[1, 2, 3, 4]);
+
+    // `blocker` repeats the reconstruction, without the checks that follow each command in a test.
+    let (_, work) = proto::work::Work::measure(|| world.state.blocker(branch));
+    let chunks = u64::from(CHUNKS);
+    assert!((chunks..=4 * chunks).contains(&work.of(proto::work::Unit::Chunk)), "{work:?}");
+}
