@@ -151,7 +151,9 @@ fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
     wait_until("all repairs", 60, || Ok(cluster.metric("blockd_drive_bad_blocks")? == 0))?;
     eventually(30, || {
         let (found, repaired) = bad_block_events(&cluster, "busy")?;
-        ensure!(found == repaired && found >= beyond_span, "found {found} bad blocks, repaired {repaired}");
+        // No bad block is left. One in the guest's span may have been overwritten between its detection and its
+        // repair, and then counts only as found.
+        ensure!((beyond_span..=found).contains(&repaired), "found {found} bad blocks, repaired {repaired}");
         Ok(())
     })?;
 
