@@ -33,6 +33,8 @@ pub(crate) enum Purpose {
     Reader(AttachmentId, Instance, u64),
     /// A request for the data keys of an attachment.
     Unlock(AttachmentId),
+    /// A request for the current epoch, before an attachment serves the reads of another node.
+    CheckEpoch(AttachmentId),
     Heartbeat,
     /// A request to confirm a drive's mount.
     ConfirmDrive(DriveIndex),

@@ -255,9 +255,12 @@ impl Attachments {
             (Phase::Remote(_), _) | (_, VolumeRef::Branch(_)) => false,
             (_, VolumeRef::Name(requested)) => *requested == name,
         };
-        let mut guests = self.all.iter().filter(|(_, attachment)| attachment.kind == SessionKind::Guest);
+        let mut guests = self.all.iter_mut().filter(|(_, attachment)| attachment.kind == SessionKind::Guest);
         match guests.find(|(_, attachment)| has_name(attachment)) {
-            Some((id, _)) => *id,
+            Some((id, attachment)) => {
+                attachment.require_epoch_check();
+                *id
+            }
             None => self.create(cx, VolumeRef::Name(name), SessionKind::Guest),
         }
     }

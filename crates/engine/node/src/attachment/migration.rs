@@ -26,13 +26,28 @@ use super::session::LocalSession;
 use super::{Attachment, Attachments, Context, Phase};
 use crate::event::{ExportInfo, ResumePoint};
 use crate::ids::AttachmentId;
+use crate::metad::Purpose;
 use proto::bugs::Bug;
-use proto::control::{RemoteSession, SessionKind, VolumeRef};
+use proto::control::{MetaRequest, MetaResponse, RemoteSession, SessionKind, VolumeRef};
 use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{Epoch, NodeId, Refusal, Ticket};
 use store::Source;
 use volume::GuestOp;
+
+/// Whether metad has confirmed the session's epoch since the latest new client joined the attachment.
+///
+/// A forced migration to the holder ends its epoch, and the new guest can open the volume before the holder learns of
+/// that. The displaced guest on the other node must not read the new guest's data meanwhile. Its writes need no such
+/// check, because metad commits every handover.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum EpochCheck {
+    Passed,
+    /// The next forwarded read makes the holder ask metad.
+    Needed,
+    /// The holder waits for metad's response to the request with this token.
+    Requested(u64),
+}
 
 impl LocalSession {
     /// Returns whether a remote attachment on `node` with the given epoch belongs to this session. It does if it was
@@ -47,6 +62,14 @@ impl LocalSession {
 }
 
 impl Attachment {
+    /// Records that a client has joined without an attach request of its own.
+    pub(super) fn require_epoch_check(&mut self) {
+        // metad refuses a forced migration of a volume that needs a ticket.
+        if self.ticket().is_none() {
+            self.epoch_check = EpochCheck::Needed;
+        }
+    }
+
     pub(super) fn become_remote(&mut self, cx: &mut Context, mut remote: Remote) {
         remote.has_ticket = self.ticket().is_some();
         self.phase = Phase::Remote(remote);
@@ -164,6 +187,17 @@ impl Attachments {
         if !local.is_paired_with(node, frame.scope.epoch) {
             return Err(Refusal::OldEpoch);
         }
+        match attachment.epoch_check {
+            EpochCheck::Passed => {}
+            // The peer repeats a read that is refused in this way.
+            EpochCheck::Requested(_) => return Err(Refusal::ShuttingDown),
+            EpochCheck::Needed => {
+                let request = MetaRequest::Views { branch, epoch: local.epoch };
+                let token = cx.metad.request(cx.outbox, Purpose::CheckEpoch(local.attachment), request);
+                attachment.epoch_check = EpochCheck::Requested(token);
+                return Err(Refusal::ShuttingDown);
+            }
+        }
         // The peer requests whole blocks, but the volume may end within its last one. The reply is padded with zeroes.
         let size = local.geometry.size;
         if offset >= size || offset + u64::from(len) > size.next_multiple_of(BLOCK as u64) {
@@ -176,6 +210,19 @@ impl Attachments {
             PendingRequest { requester, ticket, op: GuestOp::Read { offset, len }, arrived: cx.now };
         attachment.submit(cx, request);
         Ok(())
+    }
+
+    /// Handles metad's response to the [`EpochCheck`] of the attachment `id`.
+    pub fn on_epoch_checked(&mut self, id: AttachmentId, token: u64, response: &MetaResponse) {
+        let Some(attachment) = self.all.get_mut(&id) else { return };
+        // The response proves nothing about a client that has joined after the request.
+        if attachment.epoch_check != EpochCheck::Requested(token) {
+            return;
+        }
+        attachment.epoch_check = match (response, attachment.session()) {
+            (MetaResponse::Views { epoch, .. }, Some(local)) if *epoch == local.epoch => EpochCheck::Passed,
+            _ => EpochCheck::Needed,
+        };
     }
 
     /// Handles a `HandOver` or `HandOverWhenIdle` request from a remote attachment on `node`.

@@ -60,6 +60,7 @@ use exports::Export;
 use handover::Handover;
 use instances::Instances;
 use keys::Keys;
+use migration::EpochCheck;
 use proto::control::{Attached, SessionKind, VolumeRef};
 use proto::limits::{IDLE_CLOSE_DELAY, IDLE_CLOSE_DELAY_MAX};
 use proto::{BranchId, Epoch, ExportId, List, Map, Span, Time};
@@ -99,6 +100,7 @@ struct Attachment {
     /// When the last open export closed.
     idle_since: Option<Time>,
     handover: Handover,
+    epoch_check: EpochCheck,
     keys: Keys,
 }
 
@@ -216,6 +218,7 @@ impl Attachments {
             requests: Requests::default(),
             idle_since: None,
             handover: Handover::default(),
+            epoch_check: EpochCheck::Passed,
             keys: Keys::default(),
         };
         self.all.insert(id, attachment);

@@ -338,7 +338,11 @@ impl Attachments {
         }
         self.by_branch.insert(branch, id);
         let name = local.name.clone();
+        let has_displaced_clients = !displaced.exports.is_empty();
         let attachment = self.add_exports(id, displaced.exports);
+        if has_displaced_clients {
+            attachment.require_epoch_check();
+        }
         let session = local.runner.get_mut().expect("a new session is not lent");
         if attachment.has_continuing_exports() {
             session.mark_guests_continuing();

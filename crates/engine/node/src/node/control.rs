@@ -32,6 +32,7 @@ impl Node {
             Purpose::Unlock(id) => {
                 self.with_attachments(now, |attachments, cx| attachments.on_keys_response(cx, id, response));
             }
+            Purpose::CheckEpoch(id) => self.attachments.on_epoch_checked(id, token, &response),
             Purpose::Session(id, instance, token) => {
                 self.outbox.defer(Task::Session(id, instance, volume::Event::Meta { token, response }));
             }

@@ -229,6 +229,34 @@ fn source_cannot_write_once_a_new_guest_has_the_volume() {
 }
 
 #[test]
+fn displaced_target_cannot_read_from_a_holder_that_is_unaware_of_the_takeover() {
+    let (mut cluster, _) = migrating(1);
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    // The guest has migrated without writing, and is then restarted by force on its former node.
+    cluster.close(1, 1);
+    cluster.metad.unreachable_from.insert(NodeId(1));
+    cluster.take_over(1, 3, "v");
+    cluster.write(1, 3, 0, &[3; 4096]);
+
+    let read = cluster.submit(2, 2, GuestOp::Read { offset: 0, len: 4096 });
+    cluster.run(Span::millis(500));
+    cluster.metad.unreachable_from.clear();
+    assert!(cluster.wait(2, read, Span::secs(20)).is_err());
+    assert_eq!(cluster.read(1, 3, 0, 4096), [3; 4096]);
+}
+
+#[test]
+fn target_keeps_reading_after_another_client_has_opened_the_source() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.open(1, 3, "v");
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    // Only the first read needs metad.
+    cluster.metad.set_leader(false);
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    assert_eq!(cluster.metad.epoch(branch), Epoch(2));
+}
+
+#[test]
 fn handover_completes_after_a_long_metad_outage() {
     for outage in [2, 9, 20] {
         let (mut cluster, branch) = migrating(1);
