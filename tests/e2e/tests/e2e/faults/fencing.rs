@@ -1,9 +1,14 @@
 //! A guest that reconnects continues only if no other guest has had its volume. These tests use NBD.
 
 use anyhow::{Context, Result, ensure};
+use client::nbd_client::{Client, Settings};
+use client::uri::Uri;
 use e2e::qemu::{self, StorageDaemon};
 use e2e::{Cluster, Host, eventually, prerequisites, wait_until};
 use serde_json::{Value, json};
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 /// Runs `guest`, which has the volume `v` open on n1, through a restart of n1 and then through a takeover.
 fn check_fencing(cluster: &Cluster, guest: &mut StorageDaemon) -> Result<()> {
@@ -48,6 +53,37 @@ fn local_guest_is_fenced_across_restarts_and_forgotten_when_it_exits() -> Result
     assert_eq!(records()?.lines().count(), 1);
     drop(guest);
     wait_until("the killed guest to be forgotten", 60, || Ok(records()?.is_empty()))?;
+    cluster.destroy()
+}
+
+#[test]
+fn fenced_client_starts_over_even_if_its_close_and_open_arrive_together() -> Result<()> {
+    // With one shard, the same iteration reads both connections.
+    let cluster = Host::shared()?.cluster(3).shards(1).start()?;
+    cluster.create_volume("v", "16MiB")?;
+    let connect = |node| Client::connect(&Uri::unix(cluster.nbd_socket(node), "v"), Settings::default());
+    let mut fenced = connect("n1")?;
+    cluster.ctl("volume migrate v --to n2 --force test --yes")?;
+    let mut successor = connect("n2")?;
+    successor.write(0, &[2; 4096])?;
+    ensure!(fenced.write(0, &[1; 4096]).is_err(), "the overtaken guest has written");
+    successor.disconnect();
+    cluster.wait("v", "detached")?;
+
+    // The handshake is written by hand, so that it can pause after the server's greeting of 18 bytes.
+    let mut reopened = UnixStream::connect(cluster.nbd_socket("n1"))?;
+    reopened.set_read_timeout(Some(Duration::from_secs(60)))?;
+    reopened.read_exact(&mut [0; 18])?;
+    cluster.signal("n1", "STOP")?;
+    // These are the client's flags and NBD_OPT_EXPORT_NAME. The reply has the export's size and flags.
+    reopened.write_all(b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x01v")?;
+    // The shard reads the open first, as it can when another shard has passed the new connection to it.
+    fenced.disconnect();
+    cluster.start("n1")?;
+    reopened.read_exact(&mut [0; 10])?;
+
+    // All connections of this process share one record, so this read fails if `reopened` is fenced.
+    assert_eq!(connect("n1")?.read(0, 4096)?, [2; 4096]);
     cluster.destroy()
 }
 

@@ -146,6 +146,8 @@ pub struct Nbd {
     pub(super) counts: ConnectionCounts,
     /// The connections that must move, each with the index of its next shard.
     leaving: Vec<(ConnId, u8)>,
+    /// The connections of fenced clients whose open is postponed, each with the connection that must end first.
+    reopening: Vec<(ConnId, ConnId)>,
     /// Connections that may have output to send in this iteration.
     dirty: Vec<ConnId>,
     /// Scratch list of `flush`, kept to avoid allocation.
@@ -503,13 +505,19 @@ impl Nbd {
         conn.route.open = open;
         let key = Key { client: conn.client.clone(), volume: name };
         conn.server.set_single_writer(key.client.is_remote() && key.is_plain_volume());
-        let opened = match cx.hub.check_shard(&key, conn.route.moves) {
+        let moves = conn.route.moves;
+        if open && let Some(predecessor) = self.closing_predecessor(cx, &key) {
+            return self.reopening.push((id, predecessor));
+        }
+        let opened = match cx.hub.check_shard(&key, moves) {
             Ok(()) if !open => return self.describe_export(cx, id, key.volume),
             Ok(()) => cx.hub.open((Protocol::Nbd, id.0), key),
             Err(refusal) => Err(refusal),
         };
         match opened {
-            Ok(export) => conn.export = Some(export),
+            Ok(export) => {
+                self.connections.get_mut(&id).expect("the connection was found above").export = Some(export);
+            }
             Err(refusal) => self.move_or_refuse(id, refusal),
         }
     }
@@ -579,8 +587,8 @@ impl Nbd {
         }
     }
 
-    /// Sends the output of all dirty connections at the end of an iteration. Returns true if sending freed
-    /// enough credit for a connection to process buffered input, in which case the iteration must continue.
+    /// Sends the output of all dirty connections at the end of an iteration. Returns true if the iteration must
+    /// continue, because a connection has regained the credit for its buffered input or has resumed an open.
     pub(super) fn flush(&mut self, cx: &mut Context) -> bool {
         let mut unblocked = std::mem::take(&mut self.unblocked);
         while let Some(id) = self.dirty.pop() {
@@ -598,7 +606,7 @@ impl Nbd {
                 conn.receive(cx.ring, Tag::Guest(id, SocketOp::Receive));
             }
         }
-        let mut progressed = false;
+        let mut progressed = self.resume_reopening(cx);
         for id in unblocked.drain(..) {
             progressed |= self.pump(cx, id);
         }

@@ -12,7 +12,7 @@
 //! reconnects and repeats the write, whereas an error would reach its guest.
 
 use super::Nbd;
-use crate::clients::ClientId;
+use crate::clients::{ClientId, Key};
 use crate::export::front_end::Context;
 use crate::ring::tag::ConnId;
 use proto::VolumeId;
@@ -24,6 +24,36 @@ impl Nbd {
             && self.connections.get(&id).is_some_and(|conn| {
                 conn.client.is_remote() && conn.export.is_some_and(|export| cx.hub.is_overtaken(export))
             })
+    }
+
+    /// Returns a connection that the fenced client `key` has closed, but that has not been dropped yet.
+    ///
+    /// A fenced client starts over by closing the volume and opening it again. `NBD_CMD_DISC` has no reply, so the
+    /// open can be read first. It must then wait, or the new connection would be fenced too.
+    pub(super) fn closing_predecessor(&self, cx: &Context, key: &Key) -> Option<ConnId> {
+        cx.hub.records.fenced_on(key)?;
+        let (id, _) = self.connections.iter().find(|(_, conn)| {
+            conn.client == key.client
+                && conn.export.and_then(|export| cx.hub.name(export)) == Some(&key.volume)
+                && (conn.server.received_disconnect() || conn.has_hung_up(cx.ring))
+        })?;
+        Some(*id)
+    }
+
+    /// Repeats the postponed opens whose predecessors have ended. Returns whether there were any.
+    pub(super) fn resume_reopening(&mut self, cx: &mut Context) -> bool {
+        let mut has_resumed = false;
+        for (id, predecessor) in std::mem::take(&mut self.reopening) {
+            let Some(conn) = self.connections.get(&id) else { continue };
+            if self.connections.contains_key(&predecessor) {
+                self.reopening.push((id, predecessor));
+                continue;
+            }
+            let query = nbd::Query::Export { name: conn.route.name.clone(), open: true };
+            self.dispatch(cx, id, query);
+            has_resumed = true;
+        }
+        has_resumed
     }
 
     /// Supersedes the connections to `volume` whose clients have hung up.
