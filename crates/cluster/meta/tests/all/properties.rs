@@ -111,7 +111,8 @@ impl CommandBuilder<'_> {
             20..=25 => self.planned(kind)?,
             32..=39 => self.snapshot(kind)?,
             40..=45 => self.fork(kind)?,
-            46..=48 => self.job()?,
+            // Few rollbacks are accepted, so they also get the steps that find no job.
+            46..=48 => self.job().or_else(|| self.fork(45))?,
             49 => self.trash_op()?,
             50 => self.policy(),
             51..=53 => self.shrink()?,
@@ -643,7 +644,7 @@ fn run_history(steps: Vec<Step>) -> World {
 }
 
 #[test]
-#[ignore = "slow: takes up to a minute"]
+#[ignore = "slow: takes two minutes"]
 fn random_histories_cover_the_important_events() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
