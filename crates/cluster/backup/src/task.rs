@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// The number of a task. It appears as `t12` in the names of snapshots and pins. Users know a task by its
-/// [job ID](crate::Records::job_id).
+/// job ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TaskId(pub u64);
