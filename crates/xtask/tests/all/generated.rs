@@ -104,7 +104,7 @@ fn words(enumeration: EnumDescriptor) -> String {
 
 #[test]
 fn the_generated_code_of_the_api_is_current() -> Result<()> {
-    let mut compiler = parse("crates/schema", "blockd")?;
+    let mut compiler = parse("crates/api/schema", "blockd")?;
     let services = Services::default();
     let mut config = Config::new();
     // The simulator needs a fixed order of iteration.
@@ -115,10 +115,10 @@ fn the_generated_code_of_the_api_is_current() -> Result<()> {
     messages
         .extend(pool.all_enums().filter(|enumeration| enumeration.package_name() == "blockd.v1").map(words));
 
-    check("crates/schema/generated/blockd.v1.rs", messages)?;
-    check("crates/api/generated/blockd.v1.rs", share_unary_code(&services.0.take())?)?;
+    check("crates/api/schema/generated/blockd.v1.rs", messages)?;
+    check("crates/api/transport/generated/blockd.v1.rs", share_unary_code(&services.0.take())?)?;
     compiler.include_source_info(false).include_imports(true);
-    check("crates/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
+    check("crates/api/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
 }
 
 #[test]

@@ -243,7 +243,7 @@ fn openapi() -> Value {
 
 /// Checks that a file of the reference equals what `update` makes of it.
 fn check(name: &str, update: impl Fn(&str) -> String) {
-    let path = format!("../../docs/reference/{name}");
+    let path = format!("../../../docs/reference/{name}");
     let committed = fs::read_to_string(&path).unwrap();
     let current = update(&committed);
     if current != committed {
