@@ -38,11 +38,11 @@ mod survey;
 pub mod uri;
 
 pub use api::v1;
-pub use backup;
 pub use cluster::{
     Class, Cluster, Destination, Error, FailureDomain, JobId, Project, Result, Volume, VolumeMetrics, Watch,
 };
 pub use requests::READY_TIMEOUT;
+pub use schema::backups;
 pub use schema::selector;
 
 /// The bytes in a megabyte, the usual unit of throughput.

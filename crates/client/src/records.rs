@@ -1,12 +1,12 @@
-//! Typed access to the records of the [`backup`] crate, for the backup daemons.
+//! Typed access to the records of [`schema::backups`], for the backup daemons.
 //!
 //! Only root on a host of the cluster may use them. A change is a [`Commit`], which takes effect
 //! completely or not at all, and only if the records that it expects are unchanged.
 
 use crate::control::{Control, ControlError, Rpc, request_id};
 use crate::v1;
-use backup::{Record, Records, Stored, Work};
 use errors::ErrorCode;
+use schema::backups::{Record, Records, Stored, Work};
 
 /// The longest text of an event or a hold, in bytes.
 const TEXT_MAX: usize = 1000;

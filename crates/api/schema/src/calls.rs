@@ -1,11 +1,11 @@
 //! Every call, with the callers that may make it and its HTTP routes. A call that is not listed is denied to everyone.
 
 use crate::reflect::{POOL, option};
+use crate::roles::{Callers, Principal};
 use crate::v1;
 use prost_reflect::{MethodDescriptor, Value};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
-use tenancy::roles::{Callers, Principal};
 
 /// A call of one of the services.
 #[derive(Debug)]
@@ -123,7 +123,7 @@ pub fn allow(principal: &Principal, name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::reflect::json_fields;
-    use tenancy::roles::{Rights, Role};
+    use crate::roles::{Rights, Role};
 
     #[test]
     fn every_call_has_callers_and_every_administrative_call_has_a_route() {

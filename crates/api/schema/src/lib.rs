@@ -16,18 +16,28 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod access;
+pub mod alerts;
 pub mod audit;
+pub mod backups;
 pub mod calls;
+pub mod catalog;
 pub mod claim;
 pub mod event;
+pub mod hardware;
 pub mod json;
 pub mod marks;
 mod methods;
 pub mod placement;
+pub mod procedure;
+pub mod properties;
+pub mod publication;
 pub mod reflect;
 pub mod refusal;
+pub mod roles;
 pub mod selector;
 pub mod telemetry;
+pub mod tiers;
 
 /// Implements `Display` and `FromStr` for a generated enum, with the words that JSON uses.
 macro_rules! words {

@@ -1,11 +1,11 @@
 //! Conversions and derived values of the generated messages.
 
+use crate::roles::{Callers, Principal, Rights};
 use crate::v1::{self, ErrorDetail, NodeState, SnapshotName};
 use errors::{ErrorCode, Failure, exit};
 use proto::text::{approximate_duration, count, drive_id, format_size, list, text_if};
 use std::fmt;
 use std::str::FromStr;
-use tenancy::roles::{Callers, Principal, Rights};
 
 impl ErrorDetail {
     /// Returns the kind of error.

@@ -6,10 +6,10 @@
 use prost_reflect::{DescriptorPool, FileDescriptor};
 use schema::calls::{self, Call, Route};
 use schema::reflect::{Field, Kind, MessageDescriptor, fields, json_fields, word};
+use schema::roles::Principal;
 use serde_json::{Map, Value, json};
 use std::fs;
 use std::sync::LazyLock;
-use tenancy::roles::Principal;
 
 /// Unlike the descriptors in the library, these have the comments.
 static SOURCES: LazyLock<DescriptorPool> = LazyLock::new(|| {

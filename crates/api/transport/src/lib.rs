@@ -18,7 +18,8 @@ pub mod tls;
 pub mod tokens;
 mod unary;
 
-pub use schema::{audit, telemetry};
+pub use schema::audit;
+pub use schema::telemetry;
 
 /// Generated messages, clients and servers of the `blockd.v1` package.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]

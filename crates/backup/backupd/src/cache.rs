@@ -4,8 +4,6 @@
 //! only the repository's encrypted objects. A daemon that serves no backup holds no chunks and polls nothing.
 
 use crate::Daemon;
-use backup::ChunkCacheStats;
-use backup::cache::{Secret, Settings};
 use bytes::Bytes;
 use cache::{Limits, Lru, ReadAhead, Window};
 use client::control::Control;
@@ -13,6 +11,8 @@ use client::records;
 use proto::{Span, Time};
 use redis_cache::Redis;
 use repository::{BoxFuture, Repository};
+use schema::backups::ChunkCacheStats;
+use schema::tiers::cache::{Secret, Settings};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

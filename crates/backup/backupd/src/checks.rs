@@ -4,13 +4,13 @@
 //! only if it changes.
 
 use crate::{Daemon, Error, Result, hooks, repositories};
-use backup::cache::{Secret, Settings};
-use backup::health::Warning;
-use backup::{
-    DaemonStatus, HostCheck, Need, Record, Records, RepositoryConfig, RepositoryStatus, Task, TaskState, Work,
-};
 use client::records;
 use errors::{ErrorCode, Failure};
+use schema::backups::health::Warning;
+use schema::backups::{
+    DaemonStatus, HostCheck, Need, Record, Records, RepositoryConfig, RepositoryStatus, Task, TaskState, Work,
+};
+use schema::tiers::cache::{Secret, Settings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -5,10 +5,10 @@
 
 use crate::repositories::Repo;
 use crate::{Daemon, Job, Result, volumes};
-use backup::Lineage;
 use client::records::{self, Commit};
 use repository::cluster::lineage;
 use repository::{DamagedBackup, Manifest};
+use schema::backups::Lineage;
 
 /// Orders the backups of one lineage from old to new.
 pub fn order(backup: &Manifest) -> (bool, u64, u64) {

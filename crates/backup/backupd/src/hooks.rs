@@ -7,10 +7,10 @@
 //! and the daemon runs the thaws that it finds there when it starts.
 
 use crate::{Error, Options, Result};
-use backup::Hooks;
 use errors::ErrorCode;
 use proto::text::format_duration;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use schema::backups::Hooks;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -44,7 +44,7 @@ pub fn locate(options: &Options, name: &str) -> Result<PathBuf> {
             .cause(cause)
             .fix(format!("on every node: install -o root -m 755 FILE {}", path.display()))
     };
-    if !backup::is_valid_name(name) {
+    if !schema::backups::is_valid_name(name) {
         return Err(refuse("the name is not that of a file in the hooks directory".into()));
     }
     let target = path.canonicalize().map_err(|error| refuse(format!("{}: {error}", path.display())))?;

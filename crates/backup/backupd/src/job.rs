@@ -2,9 +2,9 @@
 
 use crate::error::Kind;
 use crate::{Daemon, Error, Result};
-use backup::{Task, TaskState, Work};
 use client::records::{self, Commit};
 use proto::JobId;
+use schema::backups::{Task, TaskState, Work};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

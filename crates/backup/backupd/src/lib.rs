@@ -1,7 +1,7 @@
 //! `blockd-backup`, the daemon that runs backups, restores, drills, standbys and lifecycle rules.
 //!
 //! One runs on each node, as a client of the local metad and of the local NBD socket. The daemons have no leader.
-//! They coordinate through metad's records, which the `backup` crate defines:
+//! They coordinate through metad's records, which `schema::backups` defines:
 //!
 //! - Work is a *task* record. A daemon claims it by compare-and-swap and keeps rewriting it with its progress. If
 //!   the record stops changing, another daemon takes the task over. **Every task must therefore be safe to stop at

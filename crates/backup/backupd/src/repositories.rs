@@ -2,13 +2,13 @@
 
 use crate::{Daemon, Error, Result};
 use api::v1;
-use backup::{
-    Catalog, CatalogEntry, Record, RepositoryConfig, RepositorySecret, RepositoryStatus, volume_record_name,
-};
 use client::control::Rpc;
 use client::records::{self, Commit};
 use errors::ErrorCode;
 use repository::{Key, Location, Repository};
+use schema::backups::{
+    Catalog, CatalogEntry, Record, RepositoryConfig, RepositorySecret, RepositoryStatus, volume_record_name,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -34,7 +34,7 @@ pub struct Repo {
     /// This cluster's name.
     pub cluster_name: String,
     repository: Repository,
-    records: watch::Receiver<Arc<backup::Records>>,
+    records: watch::Receiver<Arc<schema::backups::Records>>,
 }
 
 impl std::ops::Deref for Repo {
@@ -104,10 +104,10 @@ pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
 /// Returns the key for backups of the metadata, and creates it first if necessary.
 pub(crate) async fn metadata_key(daemon: &Daemon) -> Result<Key> {
     loop {
-        if let Some(stored) = records::get::<backup::MetadataKey>(&daemon.control, "").await? {
+        if let Some(stored) = records::get::<schema::backups::MetadataKey>(&daemon.control, "").await? {
             return Ok(Key::new(&stored.value.key)?);
         }
-        let new = backup::MetadataKey { key: Key::generate().expose().into(), exported: false };
+        let new = schema::backups::MetadataKey { key: Key::generate().expose().into(), exported: false };
         Commit::new().replace("", 0, &new).try_send(&daemon.control).await?;
     }
 }

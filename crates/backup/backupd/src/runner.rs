@@ -6,10 +6,10 @@
 use crate::error::Kind;
 use crate::{Daemon, Error, Job, Outcome, Result, tasks, volumes};
 use api::v1::{self, EventKind};
-use backup::{DaemonStatus, Need, Records, RepositoryConfig, Stored, Task, TaskId, TaskState, Work};
 use client::control::Rpc;
 use client::records::Commit;
 use errors::ErrorCode;
+use schema::backups::{DaemonStatus, Need, Records, RepositoryConfig, Stored, Task, TaskId, TaskState, Work};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -91,7 +91,8 @@ fn claim_delay(task: &Task, node: &str) -> Duration {
 /// an earlier one after a rename, and the older data would become the newest backup.
 fn locks(task: &Task) -> Vec<String> {
     let by_name = task.work.locks();
-    let locked = task.volume_ids.iter().filter(|(name, _)| by_name.contains(&backup::volume_lock(name)));
+    let locked =
+        task.volume_ids.iter().filter(|(name, _)| by_name.contains(&schema::backups::volume_lock(name)));
     let by_id = Vec::from_iter(locked.map(|(_, id)| format!("id {id}")));
     [by_name, by_id].concat()
 }
@@ -466,7 +467,7 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use backup::BackupWork;
+    use schema::backups::BackupWork;
 
     fn backup(id: u64, volumes: &[&str], state: TaskState) -> Stored<Task> {
         let volumes = volumes.iter().map(ToString::to_string).collect();

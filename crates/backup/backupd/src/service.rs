@@ -2,9 +2,10 @@
 
 use crate::{Result, cache};
 use backon::{ExponentialBuilder, Retryable};
-use backup::{DaemonStatus, Records};
 use client::control::Control;
 use client::records::{self, Watch};
+use schema::backups::guard::PREFIX;
+use schema::backups::{DaemonStatus, Records};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -65,7 +66,7 @@ impl Daemon {
         self.clock.borrow().map_or_else(platform::wall_ms, |(wall_ms, at)| wall_ms + millis(at.elapsed()))
     }
 
-    /// Returns the daemon's copy of the records below [`backup::WATCHED`]. It may lag behind, so a commit that is
+    /// Returns the daemon's copy of the records below [`schema::backups::WATCHED`]. It may lag behind, so a commit that is
     /// based on it must expect the versions that it has seen.
     #[must_use]
     pub fn records(&self) -> Arc<Records> {
@@ -74,7 +75,7 @@ impl Daemon {
 
     /// Asks metad whether anything [may expire](Records::may_expire) now.
     pub(crate) async fn may_expire(&self) -> Result<bool> {
-        let mut watch = Watch::new(backup::guard::PREFIX);
+        let mut watch = Watch::new(PREFIX);
         Ok(watch.next(&self.control).await?.is_some_and(|records| records.may_expire(watch.wall_ms)))
     }
 
@@ -102,7 +103,7 @@ impl Daemon {
     }
 
     pub(crate) async fn follow_records(&self) {
-        let mut watch = Watch::new(backup::WATCHED);
+        let mut watch = Watch::new(schema::backups::WATCHED);
         let mut is_failing = false;
         loop {
             let result = watch.next(&self.control).await;

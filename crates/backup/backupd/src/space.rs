@@ -2,7 +2,6 @@
 
 use crate::connection::Connection;
 use crate::{Daemon, Error, Result};
-use backup::tiers::Start;
 use bytes::Bytes;
 use client::space;
 use errors::ErrorCode;
@@ -10,6 +9,7 @@ use futures_util::future::try_join_all;
 use nbd::wire::allocation;
 use proto::limits::EXTENT;
 use repository::Manifest;
+use schema::tiers::Start;
 use std::io;
 use std::ops::Range;
 use tokio::sync::Mutex;

@@ -4,8 +4,8 @@
 //! names for a backup, and report the same errors.
 
 use crate::{Control, Depth, Error, Key, Location, Manifest, Repository, Result};
-use backup::{CatalogEntry, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
 use errors::{ErrorCode, Failure, exit};
+use schema::backups::{CatalogEntry, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +84,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// Returns the [ID](backup::Lineage::id) that the backups of one volume share, whatever its names were.
+/// Returns the [ID](schema::backups::Lineage::id) that the backups of one volume share, whatever its names were.
 #[must_use]
 pub fn lineage(manifest: &Manifest) -> String {
     let volume = manifest.properties.get(VOLUME_ID).unwrap_or(&manifest.volume);
@@ -115,7 +115,7 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         pinned,
         cluster_id: manifest.cluster.clone(),
         sequence: if manifest.is_historical() { 0 } else { manifest.sequence() },
-        lineage: backup::Lineage::hash(&lineage(manifest)),
+        lineage: schema::backups::Lineage::hash(&lineage(manifest)),
         volume_id: manifest.properties.get(VOLUME_ID).and_then(|id| id.parse().ok()).unwrap_or(0),
     }
 }

@@ -3,10 +3,10 @@
 use crate::prelude::*;
 use crate::watch::{self, Stream};
 use api::v1::ListAuditRequest;
+use schema::audit::{Defect, Head, Record, Verifier};
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use tenancy::audit::{Defect, Head, Record, Verifier};
 
 const COLUMNS: [&str; 8] = ["NUMBER", "TIME", "CALLER", "ADDRESS", "ACTION", "OBJECT", "RESULT", "DETAIL"];
 
@@ -94,7 +94,7 @@ fn to_json(record: &Record) -> Value {
 }
 
 fn to_row(Record { number, entry, .. }: Record) -> [String; 8] {
-    let tenancy::audit::Entry { time_ms, caller, address, action, object, detail, result } = entry;
+    let schema::audit::Entry { time_ms, caller, address, action, object, detail, result } = entry;
     let row = [number.to_string(), format_date(time_ms), caller, address, action, object, result, detail];
     row.map(|cell| if cell.is_empty() { "-".into() } else { cell })
 }

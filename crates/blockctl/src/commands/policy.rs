@@ -168,7 +168,7 @@ fn format_policy(policy: &v1::Policy) -> Output {
 }
 
 fn with_zone(schedule: &str) -> String {
-    let has_zone = backup::Schedule::parse(schedule).is_ok_and(|schedule| schedule.has_zone());
+    let has_zone = schema::backups::Schedule::parse(schedule).is_ok_and(|schedule| schedule.has_zone());
     if has_zone { schedule.into() } else { format!("{schedule} (UTC)") }
 }
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use crate::output::list;
 use api::v1;
-use backup::Retention;
+use schema::backups::Retention;
 
 /// Each option skips the periods that the options above it already cover.
 #[derive(clap::Args, Clone, Copy, Debug)]

@@ -2,9 +2,9 @@
 
 use crate::prelude::*;
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
+use schema::roles::{Rights, Role};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use tenancy::roles::{Rights, Role};
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {

@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
+use schema::roles::privileges::READ_METRICS;
 use shard::to_control::ToControl;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -54,7 +55,7 @@ impl Site {
             self.control.spawn(self.member.clone().handle(0, ToControl::Audit(Box::new(record))));
         };
         match checked {
-            Ok(token) if !token.is_among(tenancy::roles::privileges::READ_METRICS.callers) => {
+            Ok(token) if !token.is_among(READ_METRICS.callers) => {
                 deny(Some(format!("token/{}", token.name)), "the role does not permit this");
                 let text =
                     "The token's role does not permit this. The page needs a role in the whole cluster.\n";

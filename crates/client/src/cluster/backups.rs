@@ -3,7 +3,7 @@
 use super::{Cluster, Error, JobId, Result, Volume};
 use crate::control::{Rpc, request_id};
 use crate::v1;
-use backup::{CatalogEntry, DrillResult};
+use schema::backups::{CatalogEntry, DrillResult};
 use serde::de::DeserializeOwned;
 
 /// Returns the part of a job's result at this JSON pointer.

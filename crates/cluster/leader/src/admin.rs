@@ -33,7 +33,7 @@ pub enum AdminRequest {
     /// Changes who has access to the cluster.
     Access(meta::access::AccessOp),
     /// Appends an entry that belongs to no change to the audit log.
-    Audit(Box<tenancy::audit::Entry>),
+    Audit(Box<schema::audit::Entry>),
     /// Returns the cluster's health and totals.
     ClusterStatus,
     /// Returns all settings.

@@ -2,7 +2,7 @@
 
 use meta::model::PolicyId;
 use proto::NodeId;
-use tenancy::roles::Principal;
+use schema::roles::Principal;
 
 /// Identifies a request that awaits a response. The I/O layer chooses the value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -20,7 +20,7 @@ pub struct Caller {
     /// Whether it uses a dashboard session whose login is too old for sensitive changes.
     pub is_stale: bool,
     /// Its name, its address and its request. The time and the result are not set yet.
-    pub entry: tenancy::audit::Entry,
+    pub entry: schema::audit::Entry,
 }
 
 /// The subject of an internal proposal, used to avoid proposing the same thing twice.

@@ -2,7 +2,6 @@
 
 use crate::lookup::{Decided, find_volume};
 use crate::service::Service;
-use backup::tiers::{Tier, TierConfig};
 use errors::health_codes;
 use meta::command::Op;
 use meta::model::JobKind;
@@ -12,6 +11,7 @@ use meta::refusal::AdminRefusal;
 use meta::{AdminResponse, MetaState, abbreviate, total};
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, VolumeId};
+use schema::tiers::{Tier, TierConfig};
 use schema::v1::{Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -48,8 +48,8 @@ use meta::{AdminResponse, MetaState};
 use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
+use schema::roles::Principal;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tenancy::roles::Principal;
 
 /// An input to [`Service::handle`].
 #[derive(Clone, Debug)]

@@ -5,8 +5,8 @@ use crate::{Result, v1};
 use api::v1 as meta;
 use proto::limits::{COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX};
 use proto::names::project_of;
+use schema::properties::{Owner, Property};
 use std::collections::{BTreeMap, HashMap};
-use tenancy::properties::{Owner, Property};
 use tonic::Status;
 
 /// The prefix of the parameters that the sidecars interpret or add.

@@ -124,7 +124,7 @@ impl Issuer {
     pub async fn create_user(&self, request: v1::CreateUserRequest) -> Result<Certificates, Status> {
         let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
         meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
-        let role = role.parse::<tenancy::roles::Rights>().map_err(Status::invalid_argument)?;
+        let role = role.parse::<schema::roles::Rights>().map_err(Status::invalid_argument)?;
         let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
         let roster = self.roster().await?;

@@ -11,12 +11,12 @@ use api::pki::Fingerprint;
 use api::v1::{self, Done};
 use errors::ErrorCode;
 use platform::wall_ms;
-use tenancy::access::login::{
+use schema::access::login::{
     Hidden, HttpsCertificate, INVITATION_TTL_MS, Inviter, LoginOp, Method, Provider, Stamp, Totp, UserChange,
 };
-use tenancy::access::web::WebOp;
-use tenancy::access::{AccessOp, AccessRefusal};
-use tenancy::roles::Rights;
+use schema::access::web::WebOp;
+use schema::access::{AccessOp, AccessRefusal};
+use schema::roles::Rights;
 use tonic::Status;
 use web::login::site::Installed;
 use web::login::{in_background, oidc, random, random_text, totp};

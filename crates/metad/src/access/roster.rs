@@ -9,9 +9,9 @@ use meta::access::login::Logins;
 use meta::access::web::Web;
 use meta::access::{Access, StoredAuthority};
 use proto::{ClusterId, NodeId};
+use schema::roles::Rights;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
-use tenancy::roles::Rights;
 use tonic::Status;
 
 /// A certificate's status according to the local state.

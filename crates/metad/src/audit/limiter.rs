@@ -2,9 +2,9 @@
 //!
 //! Each caller has a token bucket of its own, so one cannot hide the denials of another. All anonymous clients share one.
 
+use schema::audit::{ANONYMOUS, Entry};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use tenancy::audit::{ANONYMOUS, Entry};
 
 /// The number of denials in a row that are recorded for one caller.
 const BURST: u32 = 20;

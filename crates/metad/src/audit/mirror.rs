@@ -5,13 +5,13 @@
 
 use crate::config::Config;
 use crate::driver::Driver;
+use schema::audit::Record;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tenancy::audit::Record;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of records in each interval. By default, journald drops what exceeds 10,000 messages in 30 seconds.
@@ -113,9 +113,9 @@ mod tests {
     #[test]
     fn an_interrupted_append_is_completed_without_duplicates() {
         let dir = tempfile::tempdir().unwrap();
-        let mut head = tenancy::audit::Head::default();
+        let mut head = schema::audit::Head::default();
         let path = dir.path().join("audit.jsonl");
-        let records = [(); 3].map(|()| Arc::new(head.append(tenancy::audit::Entry::default())));
+        let records = [(); 3].map(|()| Arc::new(head.append(schema::audit::Entry::default())));
         let whole: String = records.iter().map(|record| record.to_json() + "\n").collect();
         let line = whole.len() / 3;
         for written in [0, 7, line - 1, line, line + 7, whole.len()] {

@@ -16,8 +16,8 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use api::v1::{self, AuditRecord};
 use leader::AdminRequest;
+use schema::audit::{Entry, Record};
 use std::time::Duration;
-use tenancy::audit::{Entry, Record};
 use tonic::{Code, Response};
 
 /// How often the limiter is asked for the denials that it has held back.

@@ -3,10 +3,10 @@
 use crate::audit::limiter::Limiter;
 use api::v1::AuditRecord;
 use platform::locked;
+use schema::audit::{DENIED, Entry, Record};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
-use tenancy::audit::{DENIED, Entry, Record};
 use tokio::sync::Notify;
 use tonic::Status;
 

@@ -5,13 +5,13 @@ use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use api::v1::{self, AlertKind, EventKind};
-use backup::Record;
 use errors::{ErrorCode, Failure, health_codes};
 use leader::AdminRequest;
 use meta::MetaState;
 use meta::records::{Commit, RecordEvent};
-use operations::alerts::{AlertTarget, Announced, Protocol};
 use platform::locked;
+use schema::alerts::{AlertTarget, Announced, Protocol};
+use schema::backups::Record;
 use std::collections::BTreeMap;
 use tonic::Status;
 use web::monitor::alerts::{self, Change, Message};
@@ -89,7 +89,7 @@ fn event(kind: EventKind, text: String) -> Option<RecordEvent> {
 pub async fn set(rpc: &ClusterRpc, request: v1::SetAlertTargetRequest) -> Result<v1::Done, Status> {
     let kind = request.kind();
     let v1::SetAlertTargetRequest { name, url, from, to, user, secret, ca_pem, request_id, .. } = request;
-    if !backup::is_valid_name(&name) {
+    if !schema::backups::is_valid_name(&name) {
         return Err(invalid("its name must have 1 to 64 letters, digits, '-', '_' or '.'"));
     }
     let Some((_, protocol)) = KINDS.into_iter().find(|pair| pair.0 == kind) else {

@@ -4,9 +4,9 @@ use super::Observer;
 use crate::driver::shutting_down;
 use crate::rpc::members::Members;
 use api::v1;
-use backup::health::{Occupant, Warning};
 use meta::MetaState;
 use platform::locked;
+use schema::backups::health::{Occupant, Warning};
 use tonic::Status;
 
 impl Observer {
@@ -23,7 +23,7 @@ impl Observer {
             });
             // Measuring all volumes is the only expensive part, and only a maximum needs it.
             let has_maximum =
-                backups.values::<backup::tiers::TierConfig>().any(|tier| tier.max_bytes.is_some());
+                backups.values::<schema::tiers::TierConfig>().any(|tier| tier.max_bytes.is_some());
             let tiers = if has_maximum { backups.tier_usage(volumes) } else { Vec::new() };
             backups.warnings(&tiers, &mut locked(&progress), now_ms)
         });

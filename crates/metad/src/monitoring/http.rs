@@ -12,10 +12,10 @@ use api::v1::CheckApiTokenResponse;
 use client::control::{Control, DEFAULT_TIMEOUT};
 use platform::locked;
 use platform::metrics::{Page, Value};
+use schema::access::login;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
-use tenancy::access::login;
 use tokio::sync::oneshot;
 use web::monitor::{LocalMetad, Monitor};
 
@@ -43,7 +43,7 @@ impl LocalMetad for Members {
     }
 
     fn audit(&self, record: api::v1::AuditRecord) {
-        self.driver.recorder.record(tenancy::audit::Record::from(record).entry);
+        self.driver.recorder.record(schema::audit::Record::from(record).entry);
     }
 
     fn authorities_pem(&self) -> String {

@@ -23,9 +23,10 @@ mod space;
 
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
 use examinations::Examinations;
-use operations::alerts::AlertTarget;
 use platform::locked;
 use proto::NodeId;
+use schema::alerts::AlertTarget;
+use schema::backups::health::Progress;
 pub use space::{Space, Usage};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -44,7 +45,7 @@ pub struct Observer {
     /// Held while a sample is taken.
     sampling: tokio::sync::Mutex<()>,
     /// When a status last found that the backup daemons had made progress.
-    backups: Arc<Mutex<backup::health::Progress>>,
+    backups: Arc<Mutex<Progress>>,
     /// The forecast from this metad's history, in bytes per day.
     growth_per_day: Mutex<Option<f64>>,
     /// Why the latest delivery to each of these targets failed, and the settings that it used.

@@ -6,12 +6,12 @@
 
 use super::alerts::{note, targets};
 use crate::rpc::members::Members;
-use backup::Record;
 use leader::AdminRequest;
 use meta::MetaState;
 use meta::records::Commit;
-use operations::alerts::{AlertTarget, Announced, Problem};
 use platform::locked;
+use schema::alerts::{AlertTarget, Announced, Problem};
+use schema::backups::Record;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@ use meta::access::AccessOp;
 use meta::access::login::{LoginOp, UserChange};
 use meta::access::web::{ApiToken, WebOp};
 use platform::wall_ms;
-use tenancy::roles::Rights;
+use schema::roles::Rights;
 use tonic::Status;
 
 fn convert(roster: &Roster, (name, token): (&String, &ApiToken)) -> v1::ApiToken {

@@ -9,8 +9,8 @@ use api::v1::{self, EventKind, JobKind};
 use errors::{ErrorCode, Failure};
 use leader::AdminRequest;
 use meta::AdminRefusal;
-use operations::procedure::{Claim, Facts, Kind, Procedure, Target};
 use proto::text::{abbreviate, list};
+use schema::procedure::{Claim, Facts, Kind, Procedure, Target};
 use std::collections::BTreeSet;
 use tonic::Status;
 

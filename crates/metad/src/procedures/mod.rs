@@ -1,4 +1,4 @@
-//! The leader's work on the nodes' hosts. [`operations::procedure`] makes the decisions.
+//! The leader's work on the nodes' hosts. [`schema::procedure`] makes the decisions.
 //!
 //! - [`calls`] plans, starts and cancels a reboot, a shutdown or a fire drill.
 //! - [`drives`] lists devices, adds and replaces drives, and records their hardware.

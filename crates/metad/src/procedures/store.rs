@@ -4,12 +4,12 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use api::error::refusal;
 use api::v1::{self, EventKind};
-use backup::Record;
 use errors::{ErrorCode, Failure};
 use leader::AdminRequest;
 use meta::records::{Commit, RecordEvent, RecordRefusal};
 use meta::{AdminRefusal, MetaState};
-use operations::procedure::{Kind, Procedure};
+use schema::backups::Record;
+use schema::procedure::{Kind, Procedure};
 use tonic::Status;
 
 /// The number of ended procedures that `job list` keeps.

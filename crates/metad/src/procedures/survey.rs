@@ -5,9 +5,9 @@ use crate::rpc::execute::ClusterRpc;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, HostAction, HostOrder};
 use leader::AdminRequest;
-use operations::procedure::{Facts, Kind, NodeFacts, Target};
 use proto::NodeId;
 use proto::text::{abbreviate, count, drive_id};
+use schema::procedure::{Facts, Kind, NodeFacts, Target};
 use tonic::{Request, Status};
 
 /// Returns the facts about the nodes and the cluster's health. The nodes in `probed` are asked for their state, and for

@@ -1,8 +1,8 @@
 //! The settings of the read cache, which the nodes receive in the responses to their reports.
 
 use api::v1;
-use backup::cache::{Secret, Settings};
 use meta::MetaState;
+use schema::tiers::cache::{Secret, Settings};
 
 /// Returns the settings in the records, or the defaults.
 pub(super) fn settings(state: &MetaState) -> v1::CacheSettings {

@@ -11,7 +11,7 @@ use errors::{ErrorCode, Failure};
 use leader::AdminRequest;
 use proto::text::{drive_id, text_if};
 use proto::{DriveId, NodeId};
-use tenancy::audit;
+use schema::audit;
 use tonic::Status;
 
 impl ClusterRpc {

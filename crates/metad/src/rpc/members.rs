@@ -20,6 +20,7 @@ use meta::access::{AccessEvent, AccessOp, AccessRefusal};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::{Build, SUPPORTED};
+use schema::roles::privileges::READ_LOG;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -139,7 +140,7 @@ impl Members {
 
     /// Like [`Members::show`], with the large fields that only the `Metad` call returns.
     pub fn describe(&self, with_log: bool) -> MetadInfo {
-        let with_log = with_log && crate::access::gate::principal().may(tenancy::roles::privileges::READ_LOG);
+        let with_log = with_log && crate::access::gate::principal().may(READ_LOG);
         let log = with_log.then(platform::logging::recent).unwrap_or_default();
         let keys =
             schema::calls::allow(&crate::access::gate::principal(), "ListKeys").then(|| self.keys.describe());

@@ -5,12 +5,12 @@ use super::{dry_run, internal};
 use crate::driver::shutting_down;
 use crate::rpc::execute::ClusterRpc;
 use api::v1;
-use backup::tiers::{Tier, TierConfig};
 use leader::AdminRequest;
 use leader::backups::{Call, Inputs, Request};
 use meta::records::RecordRefusal;
 use meta::{AdminRefusal, AdminResponse};
 use proto::RequestId;
+use schema::tiers::{Tier, TierConfig};
 use tonic::{Response, Status};
 
 /// How often a change is planned while the backup daemons keep changing the records that it depends on.

@@ -258,7 +258,8 @@ async fn wait_for_backup_daemons(
 ) -> Result<()> {
     let probe = async |daemon: Daemon| {
         let node = Daemon::node(daemon.number);
-        let status = client::records::get::<backup::DaemonStatus>(control, &node.to_string()).await?;
+        let status =
+            client::records::get::<schema::backups::DaemonStatus>(control, &node.to_string()).await?;
         let is_ready = status.is_some_and(|status| status.value.started_ms >= since_ms)
             || Process::find(cluster, node)?.is_none_or(|process| process.state() != ProcessState::Running);
         Ok(if is_ready { Ok(()) } else { Err("it has not announced itself".into()) })

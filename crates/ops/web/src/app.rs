@@ -9,10 +9,10 @@ use crate::sessions::{Flows, Sessions};
 use api::tokens::Authenticator;
 use api::v1::{ClusterSample, ListVolumesRequest, LoginQuery, VolumeSummary};
 use client::control::{Rpc, RpcResult};
+use schema::access::login::Site;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenancy::access::login::Site;
 use tokio::sync::{Mutex, Semaphore};
 
 /// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.

@@ -15,9 +15,9 @@ use axum::middleware::Next;
 use axum::response::Response;
 use client::control::Rpc;
 use errors::ErrorCode;
+use schema::roles::Callers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenancy::roles::Callers;
 
 /// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
 /// shorter than the timeouts of [`api::tokens::Authenticator`].

@@ -116,7 +116,7 @@ fn assemble(
     // A script may use one id for different requests. Each must then be executed, instead of getting the first one's response.
     let id = match request.has_field_by_name(REQUEST_ID) {
         true => hex::encode(
-            &tenancy::audit::hash(&[call.method.name(), &serde_json::json!(object).to_string()])[..16],
+            &schema::audit::hash(&[call.method.name(), &serde_json::json!(object).to_string()])[..16],
         ),
         false => hex::encode(request_id()),
     };

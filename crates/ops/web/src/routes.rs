@@ -9,9 +9,9 @@ use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::{MethodRouter, delete, get, on, post};
 use axum::{Extension, Router};
+use schema::roles::Callers;
+use schema::roles::privileges::READ_METRICS;
 use std::sync::Arc;
-use tenancy::roles::Callers;
-use tenancy::roles::privileges::READ_METRICS;
 
 type Handler = MethodRouter<Arc<App>>;
 

@@ -9,8 +9,8 @@ use std::path::Path;
 const LAYERS: &[&[&str]] = &[
     &["crates/proto"],
     &["crates/engine"],
-    &["crates/api/errors", "crates/api/schedule", "crates/api/schema", "crates/cluster"],
-    &["crates/api/transport", "crates/client"],
+    &["crates/api/errors", "crates/api/schedule", "crates/api/schema"],
+    &["crates/cluster", "crates/api/transport", "crates/client"],
     &["crates/host"],
     &["crates/ops", "crates/backup"],
     &["crates/blockd", "crates/metad", "crates/blockctl", "crates/csi"],

@@ -3,7 +3,6 @@
 //! A proposal commits at once. The nodes read their duties from the metadata instead of their watch streams.
 
 use super::truth::Truth;
-use backup::Record;
 use leader::admin::{SnapshotName, SnapshotSpec};
 use leader::backups::{Call, Inputs, Request};
 use leader::{AdminRequest, Service, ServiceEffect, ServiceEvent, Token};
@@ -15,6 +14,7 @@ use proto::control::{DriveStatus, MetaRequest, SessionKind, SessionState, Sessio
 use proto::{
     BranchId, ClusterId, DriveId, Epoch, LogIndex, MountId, NodeId, ProcessNumber, RequestId, Span, Time,
 };
+use schema::backups::Record;
 use std::collections::{BTreeMap, VecDeque};
 
 pub const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

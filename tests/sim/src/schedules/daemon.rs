@@ -3,9 +3,6 @@
 use super::cluster::Cluster;
 use super::truth::Event;
 use crate::rng::Rng;
-use backup::retention::{expired_backups, expired_snapshots};
-use backup::tiers::TierWork;
-use backup::{Policy, Task, TaskState, Work};
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use leader::backups::Call;
@@ -13,6 +10,9 @@ use meta::AdminResponse;
 use prost::Message;
 use proto::{BranchId, VolumeId};
 use schedule::calendar::DAY;
+use schema::backups::retention::{expired_backups, expired_snapshots};
+use schema::backups::{Policy, Task, TaskState, Work};
+use schema::tiers::TierWork;
 use schema::v1;
 use std::collections::BTreeMap;
 

@@ -4,7 +4,6 @@ use super::cluster::{Cluster, NODES};
 use super::daemon::{POLICY, REPOSITORY};
 use super::truth::{Event, SCRATCH_PREFIX, TRASH_HOURS};
 use crate::rng::Rng;
-use backup::{DaemonStatus, RepositoryConfig, Retention};
 use leader::AdminRequest;
 use leader::backups::Call;
 use meta::catalog::{Config, Property, Value};
@@ -13,6 +12,7 @@ use meta::{AdminResponse, Class, SnapshotState};
 use proto::control::SessionKind;
 use proto::{BranchId, Span, VolumeId};
 use schedule::calendar::HOUR;
+use schema::backups::{DaemonStatus, RepositoryConfig, Retention};
 use schema::v1;
 use std::collections::BTreeMap;
 

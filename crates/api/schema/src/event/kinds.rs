@@ -1,11 +1,11 @@
 //! Gives each stored event its message, and the kind by which clients filter it.
 
+use crate::access::AccessEvent;
+use crate::access::login::LoginEvent;
+use crate::access::web::WebEvent;
+use crate::catalog::CatalogEvent;
+use crate::properties::Owner;
 use crate::v1;
-use tenancy::access::AccessEvent;
-use tenancy::access::login::LoginEvent;
-use tenancy::access::web::WebEvent;
-use tenancy::catalog::CatalogEvent;
-use tenancy::properties::Owner;
 
 /// Declares an enum of events, each with its fields and its message. An event has the `Kind` with its own name, unless
 /// another follows `as`.

@@ -5,6 +5,8 @@ mod parts;
 
 pub use parts::{KeyEvent, PoolEvent, ProvisioningEvent, RecordEvent};
 
+use crate::access::AccessEvent;
+use crate::catalog::CatalogEvent;
 use crate::event::kinds::events;
 use crate::v1::{EventKind as Kind, Severity};
 use proto::compat::FeatureLevel;
@@ -13,8 +15,6 @@ use proto::limits::JUMP_HOLD_MS;
 use proto::text::{count as counted, format_date, format_ms, format_size};
 use proto::{BranchId, DriveId, Epoch};
 use serde::{Deserialize, Serialize};
-use tenancy::access::AccessEvent;
-use tenancy::catalog::CatalogEvent;
 
 events! {
     /// An event. Its message shows the meaning of each field.

@@ -1,7 +1,7 @@
 //! The refusals that concern encryption.
 
+use crate::catalog::Source;
 use proto::keys::DataKeyId;
-use tenancy::catalog::Source;
 
 errors::refusals! {
     /// A refusal. Variants are stored by position, so new ones go at the end.

@@ -15,14 +15,14 @@ pub use pools::PoolRefusal;
 pub use provisioning::ProvisioningRefusal;
 pub use records::RecordRefusal;
 
+use crate::access::AccessRefusal;
+use crate::catalog::CatalogRefusal;
 use errors::{ErrorCode, Failure};
 use proto::compat::{Build, FeatureLevel};
 use proto::names::NameError;
 use proto::text::{abbreviate, count as counted, format_date, format_size};
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
-use tenancy::access::AccessRefusal;
-use tenancy::catalog::CatalogRefusal;
 
 /// The kind of object that a refusal is about.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

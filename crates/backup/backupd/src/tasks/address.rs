@@ -6,11 +6,11 @@ use crate::repositories::{self, Repo};
 use crate::transfer::with_progress;
 use crate::{Error, Job, Outcome, Result};
 use api::v1::EventKind;
-use backup::{Catalog, ProposedAccess, RepositoryConfig, RepositorySecret, RepositoryStatus};
 use client::records::{self, Commit};
 use errors::ErrorCode;
 use proto::text::{abbreviate, count};
 use repository::{Control, Repository};
+use schema::backups::{Catalog, ProposedAccess, RepositoryConfig, RepositorySecret, RepositoryStatus};
 use serde_json::json;
 use std::collections::BTreeSet;
 

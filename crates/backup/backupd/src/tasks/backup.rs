@@ -6,10 +6,10 @@ use crate::service::millis;
 use crate::transfer::{self, BackupOptions};
 use crate::{Daemon, Job, Outcome, Result, hooks, volumes};
 use api::v1::{self, EventKind, Marks};
-use backup::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, volume_record_name};
 use client::records;
 use errors::{ErrorCode, Failure};
 use proto::text::format_size;
+use schema::backups::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, volume_record_name};
 use serde_json::json;
 use std::time::Instant;
 
@@ -172,7 +172,7 @@ async fn expire_snapshots(daemon: &Daemon, repository: &str, volume: &str) -> Re
     let records = daemon.records();
     let keep_local =
         |policy: &str| Some(records.value::<Policy>(policy).filter(|_| !records.is_paused())?.keep_local);
-    for snapshot in backup::retention::expired_snapshots(&snapshots, repository, keep_local) {
+    for snapshot in schema::backups::retention::expired_snapshots(&snapshots, repository, keep_local) {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }
     Ok(())

@@ -4,18 +4,17 @@ use super::restore::{BACKUP, SOURCE, find_and_pin, unpin};
 use crate::hooks::{self, Invocation};
 use crate::repositories::{self, Repo};
 use crate::service::millis;
-use crate::transfer;
 use crate::volumes::{self, HeldVolume, NewVolume};
-use crate::{Error, Job, Outcome, Result};
+use crate::{Error, Job, Outcome, Result, transfer};
 use api::v1::{self, EventKind};
-use backup::tiers::Start;
-use backup::{DrillResult, DrillWork, volume_record_name};
 use client::control::Rpc;
 use client::records::{self, Commit};
 use client::uri::Uri;
 use errors::{ErrorCode, Failure};
 use proto::text::{abbreviate, format_size};
 use repository::Manifest;
+use schema::backups::{DrillResult, DrillWork, volume_record_name};
+use schema::tiers::Start;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -150,7 +149,8 @@ pub async fn clean_up(job: &Job, work: &DrillWork, failure: Option<&Failure>) ->
         work.backup.split('@').next().filter(|name| !repository::cluster::is_id(name)).map(String::from);
     if let Some((failure, volume)) = failure.zip(job.recall::<String>(SOURCE).or(named)) {
         let name = volume_record_name(&work.repository, &volume);
-        let has_backups = records::get::<backup::Catalog>(&job.daemon.control, &name).await?.is_some();
+        let has_backups =
+            records::get::<schema::backups::Catalog>(&job.daemon.control, &name).await?.is_some();
         let fail = |result: &mut DrillResult| {
             *result = DrillResult {
                 repository: work.repository.clone(),

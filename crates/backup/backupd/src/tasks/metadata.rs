@@ -4,11 +4,11 @@ use super::upkeep::apply_retention;
 use crate::{Daemon, Error, Job, Outcome, Result, repositories};
 use api::v1;
 use api::v1::backup_part::Part;
-use backup::{Incident, METADATA_PREFIX, RepositoryConfig, RepositoryStatus, Retention};
 use client::control::Rpc;
 use client::records;
 use errors::{ErrorCode, Failure, exit};
 use repository::BackupRequest;
+use schema::backups::{Incident, METADATA_PREFIX, RepositoryConfig, RepositoryStatus, Retention};
 use serde_json::json;
 
 /// Old metadata is only of use if the newer copies hold a mistake, so it thins out quickly.

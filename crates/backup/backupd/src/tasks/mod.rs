@@ -8,10 +8,10 @@ mod restore;
 mod upkeep;
 
 use crate::{Error, Job, Outcome, Result, tiers, volumes};
-use ::backup::{BackupWork, Work};
 use api::v1::{EventKind, JobKind};
 use client::records::Commit;
 use errors::{ErrorCode, Failure};
+use schema::backups::{BackupWork, Work};
 
 /// Returns the work for the volumes that its names denoted at its submission. A backup follows a volume that was
 /// renamed, and a policy skips one that was deleted. Other work fails in both cases.

@@ -1,16 +1,15 @@
 //! Restores a backup into a new volume, which is held until it is complete.
 
 use crate::repositories::{self, Repo};
-use crate::transfer;
 use crate::volumes::{self, NewVolume};
-use crate::{Daemon, Error, Job, Outcome, Result};
+use crate::{Daemon, Error, Job, Outcome, Result, transfer};
 use api::v1::{self, EventKind};
-use backup::RestoreWork;
-use backup::tiers::Start;
 use client::records::Commit;
 use errors::{ErrorCode, exit};
 use proto::text::{abbreviate, format_size};
 use repository::{Kind, Manifest};
+use schema::backups::RestoreWork;
+use schema::tiers::Start;
 use serde_json::json;
 
 /// The checkpoint with the ID of the backup, so that every attempt restores the same one.
@@ -144,7 +143,7 @@ async fn unmatched_members(repo: &Repo, manifest: &Manifest) -> Result<Vec<Strin
 
 pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     if job.task().revived {
-        return Err(backup::Task::revival().into());
+        return Err(schema::backups::Task::revival().into());
     }
     let repo = repositories::open(&job.daemon, &work.repository).await?;
     let manifest = find_and_pin(job, &repo, &work.backup).await?;

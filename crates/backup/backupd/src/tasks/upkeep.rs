@@ -5,13 +5,15 @@ use crate::repositories::{self, Repo};
 use crate::transfer::{ARCHIVED, GROUP_MEMBERS, with_progress};
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use api::v1::EventKind;
-use backup::retention::{GroupBackup, expired_in_group};
-use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
 use errors::ErrorCode;
 use proto::text::{count, format_size};
 use repository::cluster::lineage;
 use repository::{Manifest, PruneOptions, Repository};
+use schema::backups::retention::{GroupBackup, expired_in_group};
+use schema::backups::{
+    PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork,
+};
 use serde_json::json;
 use std::collections::BTreeSet;
 

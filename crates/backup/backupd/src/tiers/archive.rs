@@ -9,14 +9,14 @@ use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
 use api::dry_run;
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
-use backup::tiers::plan::{Inventory, Step};
-use backup::tiers::{Action, ColdState, ColdVolume, ListedSnapshot, Rule, Tier};
-use backup::{RepositoryConfig, Stored, VolumeStatus, volume_record_name};
 use client::control::{ControlError, Rpc, request_id};
 use client::records::{self, Commit};
 use errors::ErrorCode;
 use proto::text::format_size;
 use repository::Depth;
+use schema::backups::{RepositoryConfig, Stored, VolumeStatus, volume_record_name};
+use schema::tiers::plan::{Inventory, Step};
+use schema::tiers::{Action, ColdState, ColdVolume, ListedSnapshot, Rule, Tier};
 use serde_json::json;
 
 /// Returns a volume, which must exist, and the record of its cold copy.
@@ -75,7 +75,7 @@ fn skipped(rule: &str, object: &str) -> Outcome {
 /// Returns the pool or the repository of a tier, if that has room for `bytes`.
 pub async fn admit(daemon: &Daemon, tier: Tier, bytes: u64) -> Result<String> {
     let inventory = Inventory {
-        records: records::read(&daemon.control, backup::WATCHED).await?,
+        records: records::read(&daemon.control, schema::backups::WATCHED).await?,
         volumes: volumes::list(daemon).await?,
         ..Inventory::default()
     };

@@ -10,8 +10,8 @@
 
 use crate::Result;
 use crate::repositories::Repo;
-use backup::tiers::ColdVolume;
 use repository::Pin;
+use schema::tiers::ColdVolume;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -2,16 +2,15 @@
 
 use crate::connection::Connection;
 use crate::repositories::Repo;
-use crate::transfer;
 use crate::volumes::{self, HeldVolume, wait_until_detached};
-use crate::{Daemon, Error, Job, Result};
+use crate::{Daemon, Error, Job, Result, transfer};
 use api::v1::{self, Marks, Purpose};
-use backup::tiers::Start;
 use client::control::Rpc;
 use client::records::Commit;
 use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
 use repository::Manifest;
+use schema::tiers::Start;
 use std::io;
 use std::ops::Range;
 use std::time::Duration;

@@ -3,12 +3,12 @@
 use crate::tiers::pending::pending;
 use crate::{Daemon, Job, Outcome, Result, volumes};
 use api::v1::{self, EventKind};
-use backup::Work;
-use backup::tiers::plan::Step;
-use backup::tiers::{Action, Tier, TierConfig, TierWork};
 use client::control::{Rpc, request_id};
 use client::records::{self, Commit};
 use proto::JobId;
+use schema::backups::Work;
+use schema::tiers::plan::Step;
+use schema::tiers::{Action, Tier, TierConfig, TierWork};
 use serde_json::json;
 
 /// The most steps that a task's result lists. It must fit into a record.

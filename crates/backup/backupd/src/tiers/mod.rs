@@ -24,9 +24,9 @@ mod reconcile;
 mod standby;
 
 use crate::{Daemon, Job, Outcome, Result};
-use backup::tiers::TierWork;
 use client::records::Commit;
 use errors::Failure;
+use schema::tiers::TierWork;
 use std::sync::Arc;
 
 /// Runs a task. It may be stopped at any `await`, and run again.

@@ -1,8 +1,8 @@
 //! The queued tasks of tiers, which the periodic checks must not disturb.
 
 use crate::Result;
-use backup::tiers::TierWork;
-use backup::{Records, Task, Work};
+use schema::backups::{Records, Task, Work};
+use schema::tiers::TierWork;
 use std::time::Duration;
 
 /// How often the schedulers look at the daemon's copy of the records.

@@ -7,10 +7,10 @@ use crate::repositories::{self, Repo};
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
-use backup::tiers::{ColdState, ColdVolume, Start, Tier};
 use client::control::{Rpc, request_id};
 use client::records::Commit;
 use errors::ErrorCode;
+use schema::tiers::{ColdState, ColdVolume, Start, Tier};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -9,12 +9,12 @@ use crate::repositories::{self, Repo};
 use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
 use crate::{Daemon, Error, Result, volumes};
 use api::v1::{self, EventKind, HoldKind};
-use backup::tiers::{AgeReset, ColdState, ColdVolume, Standby};
-use backup::{Records, RepositoryConfig, Stored};
 use client::control::Rpc;
 use client::records::{self, Commit};
 use repository::Pin;
 use schedule::calendar::DAY;
+use schema::backups::{Records, RepositoryConfig, Stored};
+use schema::tiers::{AgeReset, ColdState, ColdVolume, Standby};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -135,9 +135,9 @@ async fn check_volumes(daemon: &Daemon, records: &Records, unheld: &BTreeSet<u64
 async fn check_pins(daemon: &Daemon, name: &str, unheld: &mut BTreeSet<u64>) -> Result<()> {
     let repo = repositories::open(daemon, name).await?;
     // A task writes its record before its pins, and may run while they are listed.
-    let before = records::read(&daemon.control, backup::WATCHED).await?;
+    let before = records::read(&daemon.control, schema::backups::WATCHED).await?;
     let pins = repo.pins().await?;
-    let after = records::read(&daemon.control, backup::WATCHED).await?;
+    let after = records::read(&daemon.control, schema::backups::WATCHED).await?;
     let cold_pins = ColdPins::select(&repo.cluster, &pins);
     let earlier = before.all::<ColdVolume>();
     let mut cold = after.all::<ColdVolume>();

@@ -3,8 +3,8 @@
 use crate::commands::job;
 use crate::prelude::*;
 pub use admin::values::name;
-use backup::RepositoryConfig;
 use repository::Repository;
+use schema::backups::RepositoryConfig;
 
 const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";
 

@@ -113,7 +113,9 @@ impl Prune {
                 catalog.backups.sort_by(|a, b| a.lineage.cmp(&b.lineage));
                 let expired = catalog.backups.chunk_by(|a, b| a.lineage == b.lineage).flat_map(|backups| {
                     let dates = Vec::from_iter(backups.iter().map(|backup| backup.taken_ms));
-                    backup::retention::expired_backups(&dates, &keep).into_iter().map(|index| &backups[index])
+                    schema::backups::retention::expired_backups(&dates, &keep)
+                        .into_iter()
+                        .map(|index| &backups[index])
                 });
                 let ids = Vec::from_iter(expired.filter(|backup| !backup.pinned).map(|backup| &backup.id));
                 let which = text_if(!ids.is_empty(), format!(" ({})", list(&ids)))

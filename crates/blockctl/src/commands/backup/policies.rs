@@ -7,8 +7,8 @@ use super::{Keep, Limit};
 use crate::commands::job::{self, Waiting};
 use crate::commands::retention::describe_retention;
 use crate::prelude::*;
-use backup::{PRESETS, Schedule};
 use clap::builder::PossibleValuesParser;
+use schema::backups::{PRESETS, Schedule};
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {

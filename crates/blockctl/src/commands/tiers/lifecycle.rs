@@ -4,7 +4,7 @@ use crate::commands::backup::access;
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
 use admin::values::{parse_age, parse_selector};
-use backup::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier};
+use schema::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier};
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {

@@ -2,10 +2,9 @@
 
 use super::context::{Context, Result};
 use super::plan::Plan;
-use backup::cache::{Secret, Settings};
 use errors::{ErrorCode, Failure};
-use schema::v1;
-use schema::v1::EventKind;
+use schema::tiers::cache::{Secret, Settings};
+use schema::v1::{self, EventKind};
 
 fn current(cx: &Context) -> Settings {
     cx.records.value("").unwrap_or_default()

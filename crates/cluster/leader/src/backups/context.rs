@@ -4,15 +4,15 @@ use crate::backups::calls::Inputs;
 use crate::scope::Scope;
 use crate::service::Service;
 use crate::status::volume_line;
-use backup::tiers::plan::Inventory;
-use backup::{Catalog, CatalogEntry, Lineage, Records, RepositoryConfig, RepositoryStatus};
 use errors::{ErrorCode, Failure, exit};
 use meta::{AdminRefusal, MetaState};
 use proto::VolumeId;
+use schema::backups::{Catalog, CatalogEntry, Lineage, Records, RepositoryConfig, RepositoryStatus};
+use schema::roles::privileges::Privilege;
+use schema::tiers::plan::Inventory;
 use schema::v1;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
-use tenancy::roles::privileges::Privilege;
 
 pub type Result<T> = std::result::Result<T, AdminRefusal>;
 
@@ -37,7 +37,7 @@ pub fn invalid(message: impl Into<String>, fix: &str) -> AdminRefusal {
 /// Checks the name of a repository, a policy, a rule or a hook.
 pub fn check_name(name: &str) -> Result<()> {
     let fix = "use at most 64 letters, digits, '-', '_' or '.', and do not begin with '-' or '.'";
-    if backup::is_valid_name(name) {
+    if schema::backups::is_valid_name(name) {
         Ok(())
     } else {
         Err(invalid(format!("{name:?} is not a valid name"), fix))
@@ -85,7 +85,7 @@ impl<'a> Context<'a> {
     }
 
     /// Returns whether the name in `status` no longer denotes the volume that was backed up.
-    pub fn is_misplaced(&self, status: &backup::VolumeStatus) -> bool {
+    pub fn is_misplaced(&self, status: &schema::backups::VolumeStatus) -> bool {
         let current = self.state.volume_named(&status.volume).map(|(id, _)| id.0);
         current.is_none()
             || status.last.as_ref().is_some_and(|last| last.volume_id != 0 && Some(last.volume_id) != current)

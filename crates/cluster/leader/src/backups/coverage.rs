@@ -1,7 +1,7 @@
 //! Which volumes their backups protect, and which deleted volumes can be restored.
 
 use super::context::{Context, Result};
-use backup::{Catalog, CatalogEntry, METADATA_PREFIX, Policy};
+use schema::backups::{Catalog, CatalogEntry, METADATA_PREFIX, Policy};
 use schema::v1::{self, CoverageState};
 use std::collections::{BTreeMap, BTreeSet};
 

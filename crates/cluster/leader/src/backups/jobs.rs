@@ -5,18 +5,19 @@ use super::plan::Plan;
 use crate::admin::SnapshotName;
 use crate::lookup::{find_snapshot, find_volume};
 use crate::scope::changes_readers;
-use backup::{BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work};
 use errors::{ErrorCode, Failure, exit};
 use meta::records::RecordRefusal;
 use meta::refusal::{AdminRefusal, ObjectKind};
 use proto::names::project_of;
 use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
-use schema::v1;
-use schema::v1::EventKind;
+use schema::backups::{
+    BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work,
+};
+use schema::properties::{Owner, Property};
+use schema::roles::privileges::{CANCEL_CLUSTER_JOB, COPY_OUT, DIRECT_BACKUPS};
+use schema::v1::{self, EventKind};
 use std::collections::BTreeSet;
-use tenancy::properties::{Owner, Property};
-use tenancy::roles::privileges::{CANCEL_CLUSTER_JOB, COPY_OUT, DIRECT_BACKUPS};
 
 /// The most backups and restores that the operators of one project can have queued or running.
 const PENDING_MAX: usize = 256;

@@ -3,16 +3,15 @@
 use super::context::{Context, Result, check_name};
 use super::plan::Plan;
 use crate::status::snapshot_views;
-use backup::tiers::plan::{Inventory, Step};
-use backup::tiers::{Action, LifecycleStatus, Rule, Tier, TierWork};
-use backup::{Stored, Work};
 use errors::{ErrorCode, Failure};
 use meta::command::Op;
 use meta::state::in_use::Part;
 use proto::VolumeId;
 use schedule::calendar::HOUR;
-use schema::v1;
-use schema::v1::EventKind;
+use schema::backups::{Stored, Work};
+use schema::tiers::plan::{Inventory, Step};
+use schema::tiers::{Action, LifecycleStatus, Rule, Tier, TierWork};
+use schema::v1::{self, EventKind};
 
 fn find(cx: &Context, name: &str) -> Result<Stored<Rule>> {
     let missing = || {

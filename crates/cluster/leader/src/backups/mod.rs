@@ -27,13 +27,12 @@ use crate::ids::Token;
 use crate::lookup::Decided;
 use crate::scope::Scope;
 use crate::service::Service;
-use backup::Receipt;
 pub use calls::{Call, Inputs, Request};
 use context::{Context, Result};
-
 use meta::{AdminResponse, MetaState};
 use plan::Plan;
 use prost::Message;
+use schema::backups::Receipt;
 use schema::v1;
 
 macro_rules! define_decide {
@@ -59,7 +58,10 @@ impl Service {
     /// Returns the health warnings that need more than the records.
     pub(crate) fn backup_checks(&self, state: &MetaState) -> Vec<v1::HealthCheck> {
         let cx = &Context::new(self, state, None, Inputs::default());
-        let claims = backup::Policy::claims_warning(cx.records.named::<backup::Policy>(), || cx.volumes());
+        let claims =
+            schema::backups::Policy::claims_warning(cx.records.named::<schema::backups::Policy>(), || {
+                cx.volumes()
+            });
         review::warning(cx).into_iter().chain(policies::uncovered(cx)).chain(claims).collect()
     }
 

@@ -1,10 +1,10 @@
 //! Collects the effects of a decision, and turns them into one commit.
 
 use super::context::{Context, Result, invalid};
-use backup::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskId, TaskState, Work};
 use errors::{ErrorCode, Failure};
 use meta::command::Op;
 use meta::records::{Commit, RecordEvent};
+use schema::backups::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskId, TaskState, Work};
 
 /// The longest text of an event, in bytes.
 const EVENT_MAX: usize = 1000;

@@ -2,16 +2,15 @@
 
 use super::context::{Context, Result, check_name, invalid};
 use super::plan::Plan;
-use backup::{
-    BackupWork, DrillResult, DrillWork, Drills, Hooks, Policy, PolicyStatus, Record, RepositoryConfig,
-    Schedule, Task, VolumeStatus, Work, volume_record_name,
-};
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
 use proto::text::{count, format_date};
 use schedule::calendar::{HOUR, MINUTE};
-use schema::v1;
-use schema::v1::EventKind;
+use schema::backups::{
+    BackupWork, DrillResult, DrillWork, Drills, Hooks, Policy, PolicyStatus, Record, RepositoryConfig,
+    Schedule, Task, VolumeStatus, Work, volume_record_name,
+};
+use schema::v1::{self, EventKind};
 use std::collections::BTreeSet;
 
 /// A plan starts no more backups or drills after this many volumes, which keeps its commit below the limit of 1 MiB.
@@ -89,7 +88,8 @@ fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
         ));
     }
     for pattern in &spec.volumes {
-        backup::check_pattern(pattern, false).map_err(|problem| invalid(problem, "correct the pattern"))?;
+        schema::backups::check_pattern(pattern, false)
+            .map_err(|problem| invalid(problem, "correct the pattern"))?;
     }
     if spec.drill_command.is_some() && spec.drill_schedule.is_none() {
         return Err(invalid(

@@ -2,14 +2,13 @@
 
 use super::context::{Context, Result, check_name, invalid};
 use super::plan::Plan;
-use backup::tiers::{ColdVolume, Standby, StandbySource, Tier, TierConfig};
-use backup::{
+use errors::{ErrorCode, Failure, exit};
+use schema::backups::{
     Catalog, METADATA_PREFIX, MetadataKey, Policy, ProposedAccess, Records, RepositoryConfig,
     RepositorySecret, RepositoryStatus, Task, Work, volume_record_name,
 };
-use errors::{ErrorCode, Failure, exit};
-use schema::v1;
-use schema::v1::EventKind;
+use schema::tiers::{ColdVolume, Standby, StandbySource, Tier, TierConfig};
+use schema::v1::{self, EventKind};
 
 /// The durations of S3 Object Lock. A lock cannot be shortened, so a typing error must not last beyond ten years.
 const LOCK_RANGE_MS: std::ops::RangeInclusive<u64> = 10_000..=3653 * 86_400_000;
@@ -17,7 +16,7 @@ const LOCK_RANGE_MS: std::ops::RangeInclusive<u64> = 10_000..=3653 * 86_400_000;
 pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Repositories> {
     let describe = |(name, config): (&str, &RepositoryConfig)| {
         let status: RepositoryStatus = cx.records.value(name).unwrap_or_default();
-        let lacking = cx.records.lacking(&backup::Need::Repository(name.into())).into_iter();
+        let lacking = cx.records.lacking(&schema::backups::Need::Repository(name.into())).into_iter();
         v1::Repository {
             name: name.into(),
             url: config.url.clone(),

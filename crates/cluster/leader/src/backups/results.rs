@@ -1,8 +1,10 @@
 //! Lists the backups, the results of backups and drills, and the daemons.
 
 use super::context::{Context, Result};
-use backup::health::Overdue;
-use backup::{CatalogEntry, ChunkCacheStats, DaemonStatus, DrillResult, Policy, PolicyStatus, VolumeStatus};
+use schema::backups::health::Overdue;
+use schema::backups::{
+    CatalogEntry, ChunkCacheStats, DaemonStatus, DrillResult, Policy, PolicyStatus, VolumeStatus,
+};
 use schema::v1;
 use std::collections::BTreeMap;
 

@@ -3,12 +3,12 @@
 use super::context::{Context, Result, invalid};
 use super::plan::Plan;
 use crate::lookup::find_volume;
-use backup::guard::Pause;
-use backup::tiers::{Rule, Standby, StandbySource};
-use backup::{Policy, Work};
 use errors::health_codes;
 use proto::VolumeId;
 use proto::text::format_ms;
+use schema::backups::guard::Pause;
+use schema::backups::{Policy, Work};
+use schema::tiers::{Rule, Standby, StandbySource};
 use schema::v1::{self, EventKind, HoldKind};
 
 pub fn warning(cx: &Context) -> Option<v1::HealthCheck> {

@@ -7,15 +7,15 @@ use super::{lifecycle, policies};
 use crate::backups::calls::Inputs;
 use crate::ids::ProposalKey;
 use crate::service::Service;
-use backup::guard::Timeline;
-use backup::{
-    DaemonStatus, DrillResult, Lineage, PolicyStatus, PruneWork, Receipt, Record, RepositoryConfig,
-    RepositoryStatus, Stored, Task, VolumeStatus, Work,
-};
 use meta::MetaState;
 use meta::command::Op;
 use proto::Span;
 use schedule::calendar::{DAY, HOUR, MINUTE};
+use schema::backups::guard::Timeline;
+use schema::backups::{
+    DaemonStatus, DrillResult, Lineage, PolicyStatus, PruneWork, Receipt, Record, RepositoryConfig,
+    RepositoryStatus, Stored, Task, VolumeStatus, Work,
+};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
 /// One plan is proposed at a time, because each takes the next job IDs. This is the pause before the next one.
@@ -145,7 +145,7 @@ fn clean_up<'a>(cx: &'a Context) -> Plan<'a> {
     let renamed = cx.records.values::<VolumeStatus>().filter_map(|status| {
         let last = status.last.as_ref()?;
         let volume = cx.origin(last).filter(|name| cx.is_of(last, name))?;
-        let name = backup::volume_record_name(&status.repository, volume);
+        let name = schema::backups::volume_record_name(&status.repository, volume);
         let is_free = cx.records.find(&name).is_none_or(|other| cx.is_misplaced(other));
         is_free.then(|| (name, VolumeStatus { volume: volume.into(), ..status.clone() }))
     });
@@ -164,7 +164,7 @@ fn clean_up<'a>(cx: &'a Context) -> Plan<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use backup::{TaskId, TaskState};
+    use schema::backups::{TaskId, TaskState};
 
     #[test]
     fn only_ended_tasks_expire_and_never_recent_ones() {

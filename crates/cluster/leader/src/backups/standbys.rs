@@ -3,11 +3,10 @@
 use super::context::{Context, Result, invalid};
 use super::plan::Plan;
 use crate::lookup::find_volume;
-use backup::tiers::{Standby, StandbySource, TierWork, is_pattern};
-use backup::{Record, Records, RepositoryConfig, Stored, Task, Work, matches_pattern};
 use errors::{ErrorCode, Failure};
-use schema::v1;
-use schema::v1::EventKind;
+use schema::backups::{Record, Records, RepositoryConfig, Stored, Task, Work, matches_pattern};
+use schema::tiers::{Standby, StandbySource, TierWork, is_pattern};
+use schema::v1::{self, EventKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn list_standbys(cx: &Context, _: v1::ListRequest) -> Result<v1::Standbys> {
@@ -53,7 +52,8 @@ fn check_names(names: &[String]) -> Result<()> {
 pub fn add_standbys<'a>(cx: &'a Context, request: v1::AddStandbysRequest) -> Result<Plan<'a>> {
     check_names(&request.names)?;
     for pattern in &request.names {
-        backup::check_pattern(pattern, false).map_err(|problem| invalid(problem, "correct the pattern"))?;
+        schema::backups::check_pattern(pattern, false)
+            .map_err(|problem| invalid(problem, "correct the pattern"))?;
     }
     let repository = cx.repository(request.repository.as_deref())?;
     let (patterns, mut names): (BTreeSet<_>, BTreeSet<_>) =

@@ -3,14 +3,13 @@
 use super::context::{Context, Result, invalid};
 use super::plan::Plan;
 use crate::lookup::find_volume;
-use backup::tiers::{AgeReset, ColdState, ColdVolume, Tier, TierConfig, TierWork};
-use backup::{Record, RepositoryConfig, Task, TaskState, Work};
 use errors::{ErrorCode, Failure};
 use meta::pools::PoolRequest;
 use proto::VolumeId;
-use schema::v1;
-use schema::v1::EventKind;
-use tenancy::roles::privileges::ERASE;
+use schema::backups::{Record, RepositoryConfig, Task, TaskState, Work};
+use schema::roles::privileges::ERASE;
+use schema::tiers::{AgeReset, ColdState, ColdVolume, Tier, TierConfig, TierWork};
+use schema::v1::{self, EventKind};
 
 /// For how long a provisioner cannot repeat a recall that has failed. Each attempt may download the whole volume.
 const RECALL_BACKOFF_MS: u64 = 15 * 60_000;

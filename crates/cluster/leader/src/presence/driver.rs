@@ -8,7 +8,7 @@ use meta::provisioning::{Action, ProvisioningRefusal};
 use meta::{AdminRefusal, MetaState, Op};
 use proto::VolumeId;
 use proto::control::SessionState;
-use tenancy::publication::HOST_MAX;
+use schema::publication::HOST_MAX;
 
 fn is_granted(state: &MetaState, caller: &str, volume: VolumeId) -> bool {
     caller.strip_prefix("user/").is_some_and(|user| state.access().may_write(user, volume))

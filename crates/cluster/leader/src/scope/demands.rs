@@ -2,15 +2,13 @@
 
 use crate::admin::{AdminRequest, ShrinkOptions, SnapshotName};
 use meta::MetaState;
-use meta::catalog::is_required;
-use meta::catalog::{CatalogRequest, Edits, Owner, Property, WriteMode};
+use meta::catalog::{CatalogRequest, Edits, Owner, Property, WriteMode, is_required};
 use meta::model::{ClassChange, Job, JobKind};
 use meta::provisioning::Action;
-
 use proto::VolumeId;
 use proto::names::project_of;
-use tenancy::properties::Value;
-use tenancy::roles::privileges::{
+use schema::properties::Value;
+use schema::roles::privileges::{
     CANCEL_CLUSTER_JOB, CHANGE_MARKS, CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, PROTECT, Privilege, SET_LIMITS,
     SHRINK,
 };

@@ -11,7 +11,6 @@ pub(crate) use demands::changes_readers;
 
 use crate::admin::{AdminRequest, Object, objects};
 use crate::ids::Caller;
-use backup::Work;
 use demands::{drops_history, is_provisioning, privileges, trashed_name, volume_of};
 use meta::access::web::WebOp;
 use meta::access::{AccessOp, AccessRefusal};
@@ -20,9 +19,10 @@ use meta::refusal::{AdminRefusal, ObjectKind};
 use meta::{AdminResponse, MetaState};
 use proto::names::project_of;
 use proto::{JobId, RequestId};
+use schema::backups::Work;
+use schema::roles::privileges::{ERASE, FORCE, Privilege};
+use schema::roles::{Principal, Rights, Role};
 use schema::v1;
-use tenancy::roles::privileges::{ERASE, FORCE, Privilege};
-use tenancy::roles::{Principal, Rights, Role};
 
 /// Stands for the name of a clone or parent that the caller may not see.
 const HIDDEN: &str = "(outside the project)";
@@ -59,7 +59,7 @@ impl<'a> Scope<'a> {
     /// Maps an ID that the caller has chosen into a space of its own. It can then neither fetch the cached response
     /// to another caller's request, nor join another caller's dry run or measurement.
     pub(crate) fn isolate(&self, id: &mut RequestId) {
-        let hash = tenancy::audit::hash(&[self.caller, &self.rights.to_string(), &id.0.to_string()]);
+        let hash = schema::audit::hash(&[self.caller, &self.rights.to_string(), &id.0.to_string()]);
         id.0 = u128::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"));
     }
 
@@ -135,9 +135,10 @@ impl<'a> Scope<'a> {
             Some(Work::Restore(work)) => {
                 // An administrator may restore another project's backup, and the job's texts name its volume.
                 let mut backups =
-                    state.backups().values::<backup::Catalog>().flat_map(|catalog| &catalog.backups);
-                let is_own =
-                    |entry: &backup::CatalogEntry| entry.id == work.backup && self.contains(&entry.volume);
+                    state.backups().values::<schema::backups::Catalog>().flat_map(|catalog| &catalog.backups);
+                let is_own = |entry: &schema::backups::CatalogEntry| {
+                    entry.id == work.backup && self.contains(&entry.volume)
+                };
                 return self.contains(&work.volume) && (self.contains(&work.backup) || backups.any(is_own));
             }
             _ => {}

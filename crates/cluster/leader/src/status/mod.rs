@@ -25,10 +25,10 @@ use meta::refusal::{AdminRefusal, ObjectKind};
 use meta::state::in_use::Part;
 use meta::state::survey::{Fault, Survey};
 use meta::{AdminResponse, MetaState, total};
-use operations::procedure::{self, Procedure};
 use proto::control::{JobBlocker, RemoteSession, SessionKind, SessionState, SessionStatus};
 use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
 use schema::marks;
+use schema::procedure::{self, Procedure};
 use schema::v1::{self, DriveState, VolumeState, WaitFor};
 use std::collections::BTreeSet;
 
@@ -189,7 +189,7 @@ impl Service {
     }
 
     fn job_views(&self, state: &MetaState) -> Vec<v1::Job> {
-        let tasks = state.backups().values().map(backup::Task::job);
+        let tasks = state.backups().values().map(schema::backups::Task::job);
         let mut jobs =
             Vec::from_iter(state.jobs().keys().filter_map(|id| self.job_view(state, *id)).chain(tasks));
         let procedures = state.backups().values::<Procedure>().map(|one| self.procedure_view(state, one));

@@ -488,10 +488,10 @@ pub enum Op {
     Pools(crate::pools::PoolOp),
 
     /// Appends an entry to the audit log.
-    AuditAppend(Box<tenancy::audit::Entry>),
+    AuditAppend(Box<schema::audit::Entry>),
     /// Applies `op`, and appends `entry` with the command's time and result to the audit log. If `is_routine` is set, it
     /// does so only if `op` has logged an event.
-    Audited { entry: Box<tenancy::audit::Entry>, is_routine: bool, op: Box<Op> },
+    Audited { entry: Box<schema::audit::Entry>, is_routine: bool, op: Box<Op> },
 
     /// Changes the stored data keys.
     Keys(crate::keys::KeyOp),

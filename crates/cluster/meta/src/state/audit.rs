@@ -1,4 +1,4 @@
-//! The audit log: its head and its newest records. [`tenancy::audit`] defines the hash chain.
+//! The audit log: its head and its newest records. [`schema::audit`] defines the hash chain.
 //!
 //! The leader wraps a caller's command in [`Op::Audited`], so a change and its record are committed together. All text
 //! of a record comes from that command. Text from this metad's program would differ between releases, and so would the
@@ -9,9 +9,9 @@ use crate::api::command::{Command, Op};
 use crate::state::MetaState;
 use crate::state::rows::Key;
 use proto::control::VolumeRef;
+use schema::audit::{AuditLog, Entry};
 use std::borrow::Cow;
 use std::sync::Arc;
-use tenancy::audit::{AuditLog, Entry};
 
 /// The number of records that are retained. It is part of the effect of commands, so it must not change.
 pub const RECORDS_MAX: u64 = 50_000;
@@ -42,7 +42,7 @@ impl MetaState {
         {
             let result = match response {
                 Response::Admin(Err(refusal)) => refusal.code().to_string(),
-                _ => tenancy::audit::OK.into(),
+                _ => schema::audit::OK.into(),
             };
             self.append_audit(Entry { time_ms: command.at_ms, result, ..Entry::clone(entry) });
         }
@@ -51,7 +51,7 @@ impl MetaState {
     /// Marks the point at which the log continues from a backup, and so departs from any copy of it.
     pub(crate) fn audit_restore(&mut self, time_ms: u64) {
         if self.audit.head.length > 0 {
-            let texts = ["root", "local", "LocalService/Restore", tenancy::audit::OK];
+            let texts = ["root", "local", "LocalService/Restore", schema::audit::OK];
             let [caller, address, action, result] = texts.map(String::from);
             self.append_audit(Entry { time_ms, caller, address, action, result, ..Entry::default() });
         }
@@ -80,7 +80,7 @@ mod tests {
         (0..RECORDS_MAX + 2).for_each(|time_ms| state.append_audit(Entry { time_ms, ..Entry::default() }));
         let AuditLog { head, records } = state.audit_log();
         assert_eq!((head.dropped, records.len() as u64), (2, RECORDS_MAX));
-        let mut verifier = tenancy::audit::Verifier::default();
+        let mut verifier = schema::audit::Verifier::default();
         records.values().try_for_each(|record| verifier.push(record)).unwrap();
         assert_eq!(verifier.finish(head), Ok(()));
     }

@@ -7,8 +7,8 @@ use crate::state::MetaState;
 use crate::state::catalog::{CatalogOp, Owner, Property, Value, WriteMode, property};
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
+use schema::catalog::Layers;
 use schema::refusal::AdminRefusal;
-use tenancy::catalog::Layers;
 
 impl MetaState {
     /// Refuses a command whose effect its sender cannot have foreseen.

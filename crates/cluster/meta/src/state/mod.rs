@@ -103,7 +103,7 @@ pub struct MetaState {
     pub(crate) removed: BTreeMap<DriveId, u64>,
     access: access::Access,
     web: access::web::Web,
-    audit: tenancy::audit::AuditLog,
+    audit: schema::audit::AuditLog,
     catalog: catalog::Catalog,
     usages: BTreeMap<VolumeId, provisioning::Usage>,
     pools: pools::Pools,

@@ -43,8 +43,8 @@ fn released_rows_are_unchanged() {
     check_row::<proto::inventory::BranchInventory>("row-found");
     check_row::<meta::provisioning::Usage>("row-usage");
     check_row::<meta::access::web::Web>("row-web");
-    check_row::<tenancy::audit::Head>("row-audit-head");
-    check_row::<tenancy::audit::Record>("row-audit-record");
+    check_row::<schema::audit::Head>("row-audit-head");
+    check_row::<schema::audit::Record>("row-audit-record");
     check_row::<meta::pools::DriveRow>("row-drive-pool");
     check_row::<meta::pools::VolumeRow>("row-placement");
     check_row::<meta::catalog::Definitions>("row-definitions");

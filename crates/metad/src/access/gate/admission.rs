@@ -13,8 +13,8 @@ use api::tokens::ADDRESS_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
 use schema::calls;
+use schema::roles::Principal;
 use std::net::IpAddr;
-use tenancy::roles::Principal;
 use tonic::Status;
 
 /// Handles a request from the local socket on behalf of `account`. `running` is `None` until this metad is enrolled.

@@ -19,9 +19,9 @@ use leader::{AdminRequest, Caller};
 use meta::access::AccessRefusal;
 use proto::NodeId;
 use schema::calls;
+use schema::roles::Principal;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
-use tenancy::roles::Principal;
 use tonic::Status;
 use tower::ServiceExt;
 
@@ -67,9 +67,9 @@ tokio::task_local! {
 impl Origin {
     /// Returns an anonymous origin.
     fn new(request: &Request, address: String) -> Origin {
-        let caller = tenancy::audit::ANONYMOUS.into();
+        let caller = schema::audit::ANONYMOUS.into();
         let action = calls::name(request.uri().path()).into();
-        let entry = tenancy::audit::Entry { caller, address, action, ..Default::default() };
+        let entry = schema::audit::Entry { caller, address, action, ..Default::default() };
         let is_stale = request.headers().contains_key(STALE_HEADER);
         Origin {
             caller: Caller { principal: Principal::Anonymous, is_stale, entry },
@@ -104,8 +104,7 @@ impl Origin {
 
     /// Fails unless the schema allows the call.
     fn authorize(&self) -> Result<(), Status> {
-        let Caller { principal, is_stale, entry: tenancy::audit::Entry { caller, action, .. } } =
-            &self.caller;
+        let Caller { principal, is_stale, entry: schema::audit::Entry { caller, action, .. } } = &self.caller;
         match principal {
             _ if *is_stale && calls::allow(principal, action) && calls::all()[action].needs_fresh_login => {
                 Err(refused(&AccessRefusal::StaleLogin.into()))
@@ -136,20 +135,20 @@ impl Origin {
             Err(status) => Ok(status.into_http()),
         };
         let (result, detail) = match Status::from_header_map(response.headers()) {
-            Some(status) if is_denial(&status) => (tenancy::audit::DENIED.into(), status.message().into()),
+            Some(status) if is_denial(&status) => (schema::audit::DENIED.into(), status.message().into()),
             // These calls change nothing, but return keys.
             None if matches!(
                 &*self.caller.entry.action,
                 "Backup" | "ExportKeys" | "ShowMetadataKey" | "ShowRepositoryAccess"
             ) =>
             {
-                (tenancy::audit::OK.into(), String::new())
+                (schema::audit::OK.into(), String::new())
             }
             _ => return response,
         };
         if let Some(recorder) = recorder {
             let object = self.object.get().cloned().unwrap_or_default();
-            recorder.record(tenancy::audit::Entry { object, detail, result, ..self.caller.entry });
+            recorder.record(schema::audit::Entry { object, detail, result, ..self.caller.entry });
         }
         response
     }

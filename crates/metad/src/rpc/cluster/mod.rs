@@ -223,7 +223,7 @@ impl ClusterService for ClusterRpc {
     async fn backup(&self, request: Request<v1::BackupRequest>) -> RpcResult<PartStream> {
         if !request.into_inner().allow_stale {
             self.leadership.confirm().await?;
-        } else if gate::principal() != tenancy::roles::Principal::Root {
+        } else if gate::principal() != schema::roles::Principal::Root {
             // An outdated state may still list a deleted user, and the backup contains the authority's key.
             return Err(gate::forbidden(
                 &gate::peer()?.subject,

@@ -285,7 +285,7 @@ async fn create_project(metad: &TestMetad, name: &str) {
 /// Returns the token's name.
 async fn create_token(metad: &TestMetad, role: &str) -> String {
     let name = role.replace(':', "-");
-    let hash = tenancy::audit::hash(&[role]).to_vec();
+    let hash = schema::audit::hash(&[role]).to_vec();
     let request = v1::CreateApiTokenRequest { name, role: role.into(), hash, ..Default::default() };
     metad.local().create_api_token(request).await.unwrap().into_inner().name
 }
@@ -409,10 +409,10 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     wait_until("a leader", async || m1.local().cancel_tokens(v1::CancelTokensRequest {}).await.is_ok()).await;
     wait_until("the copy to continue", async || file().contains("CancelTokens") && file().ends_with('\n'))
         .await;
-    let mut verifier = tenancy::audit::Verifier::default();
+    let mut verifier = schema::audit::Verifier::default();
     file()
         .lines()
-        .try_for_each(|line| verifier.push(&tenancy::audit::Record::from_json(line).unwrap()))
+        .try_for_each(|line| verifier.push(&schema::audit::Record::from_json(line).unwrap()))
         .unwrap();
     verifier.finish(&list(&m1).await.head.parse().unwrap()).unwrap();
     assert!(!file().contains("hidden"));

@@ -3,6 +3,7 @@
 use super::sections::{Cache, Lifecycle, Storage};
 use errors::{ErrorCode, Failure};
 use proto::text::parse_size;
+use schema::properties::Property;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_saphyr::{SnippetMode, Spanned, UserMessageFormatter};
 use std::borrow::Borrow;
@@ -10,7 +11,6 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Deref;
-use tenancy::properties::Property;
 
 /// The version of the format.
 pub const SCHEMA: &str = "config/1";

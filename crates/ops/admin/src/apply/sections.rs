@@ -8,9 +8,9 @@ use super::plan::{Consent, Planner, Request, Step, transition};
 use super::state::{State, is_named, pool_of};
 use crate::values::{self, parse_age, parse_price, parse_selector};
 use api::v1::{self, ConfigKind as Kind};
-use backup::cache::Settings;
-use backup::tiers::{Action, Rule, Tier};
 use proto::text::{count, format_ms};
+use schema::tiers::cache::Settings;
+use schema::tiers::{Action, Rule, Tier};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_saphyr::Spanned;
@@ -309,7 +309,7 @@ fn check_rules(lifecycle: &Lifecycle, file: &File, state: &State, refused: &mut 
         let path = format!("lifecycle.rules.{}", entry.name.as_deref().unwrap_or_default());
         entry.refuse(&path, refused);
         if let Some(pattern) = &entry.pattern
-            && let Err(advice) = backup::check_pattern(pattern, entry.snapshots.unwrap_or(false))
+            && let Err(advice) = schema::backups::check_pattern(pattern, entry.snapshots.unwrap_or(false))
         {
             refused.add(pattern.line, &path, "pattern", &advice);
         }

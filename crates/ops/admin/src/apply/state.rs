@@ -3,12 +3,12 @@
 use super::file::File;
 use crate::Result;
 use api::v1;
-use backup::cache::Settings;
-use backup::tiers::{Rule, Tier};
 use client::control::{Control, Rpc};
 use errors::{Failure, exit};
+use schema::properties::{Owner, Property};
+use schema::tiers::cache::Settings;
+use schema::tiers::{Rule, Tier};
 use std::collections::{BTreeMap, BTreeSet};
-use tenancy::properties::{Owner, Property};
 
 pub const DEFAULT_POOL: &str = "default";
 /// Returns the keys of the properties that a volume inherits continuously, unless it has a value of its own.

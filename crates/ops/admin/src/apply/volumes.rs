@@ -6,9 +6,9 @@ use super::state::{VolumeState, inherited};
 use api::v1::{self, ConfigKind as Kind};
 use proto::names::project_of;
 use proto::text::parse_size;
+use schema::properties::Property;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenancy::properties::Property;
 
 /// The properties that only a move changes.
 const PLACEMENT: [&str; 3] = ["pool", "failure_domain", "zones"];

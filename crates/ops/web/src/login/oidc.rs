@@ -8,11 +8,11 @@ use api::pki::Fingerprint;
 use api::v1::LogInWithOidcRequest;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use errors::{ErrorCode, Failure};
+use schema::access::login::Provider;
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
-use tenancy::access::login::Provider;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 use url::Url;
 

@@ -7,11 +7,11 @@ use super::{in_background, random, totp};
 use api::v1::LogInRequest;
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
 use errors::{ErrorCode, Failure};
+use schema::access::AccessRefusal;
+use schema::access::login::{Account, Hidden, Method, Stamp};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenancy::access::AccessRefusal;
-use tenancy::access::login::{Account, Hidden, Method, Stamp};
 use tokio::sync::Mutex;
 
 const GUESSES: u32 = 10;
@@ -91,7 +91,7 @@ impl Verifier {
     /// # Errors
     /// Fails if there have been too many.
     pub async fn count_change(&self, user: &str) -> Result<(), Failure> {
-        self.0.lock().await.guesses.charge(tenancy::audit::hash(&["change", user]), Instant::now())
+        self.0.lock().await.guesses.charge(schema::audit::hash(&["change", user]), Instant::now())
     }
 }
 
@@ -118,7 +118,7 @@ impl State {
             self.histories.get(&stamp).is_some_and(|history| history.familiar.contains(address));
         let place = if is_familiar { address.as_str() } else { "" };
         // The stamp is part of the key, so that a reset of the password also lifts the limit.
-        let key = tenancy::audit::hash(&[hex::encode(stamp).as_str(), place, name.as_str()]);
+        let key = schema::audit::hash(&[hex::encode(stamp).as_str(), place, name.as_str()]);
         self.guesses.charge(key, now)?;
         let Some(Method::Password { hash: Hidden(stored), totp: factor }) =
             account.map(|account| &account.method)

@@ -10,9 +10,9 @@ use api::pki::rustls::pki_types::pem::PemObject;
 use api::pki::rustls::server::{ClientHello, ResolvesServerCert};
 use api::pki::rustls::sign::CertifiedKey;
 use platform::locked;
+use schema::access::login::{HttpsCertificate, Site};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use tenancy::access::login::{HttpsCertificate, Site};
 
 /// A usable certificate with its key.
 #[derive(Debug)]

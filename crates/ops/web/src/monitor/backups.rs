@@ -1,11 +1,11 @@
 //! The metrics of backups, drills, standbys and tiers. A cluster that uses none of them has none.
 
 use api::v1;
-use backup::health::{Occupant, Overdue, TierUsage};
-use backup::tiers::Standby;
-use backup::{DrillResult, Policy, Records, RepositoryStatus, VolumeStatus};
-use platform::metrics::Value::{FloatGauge, Gauge};
-use platform::metrics::{Labels, Page, Value};
+use platform::metrics::Value::{self, FloatGauge, Gauge};
+use platform::metrics::{Labels, Page};
+use schema::backups::health::{Occupant, Overdue, TierUsage};
+use schema::backups::{DrillResult, Policy, Records, RepositoryStatus, VolumeStatus};
+use schema::tiers::Standby;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the tiers that have been set up, with their contents.
@@ -139,20 +139,24 @@ mod tests {
 
     #[test]
     fn every_metric_has_its_value_and_is_in_the_reference() {
-        let policy = backup::Policy {
+        let policy = schema::backups::Policy {
             repository: "r".into(),
             volumes: Vec::new(),
             selector: None,
             group: false,
-            schedule: backup::Schedule::parse("hourly").unwrap(),
-            keep: backup::Retention::default(),
+            schedule: schema::backups::Schedule::parse("hourly").unwrap(),
+            keep: schema::backups::Retention::default(),
             keep_local: 1,
             hooks: None,
             drills: None,
             bwlimit: None,
             created_ms: 0,
         };
-        let task = backup::Task::new(backup::TaskId(1), backup::Work::Scan { repository: "r".into() }, 0);
+        let task = schema::backups::Task::new(
+            schema::backups::TaskId(1),
+            schema::backups::Work::Scan { repository: "r".into() },
+            0,
+        );
         let policy = serde_json::to_string(&policy).unwrap();
         let task = serde_json::to_string(&task).unwrap();
         let records = [

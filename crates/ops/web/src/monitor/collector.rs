@@ -9,10 +9,10 @@ use client::control::{Control, ControlError, Rpc};
 use errors::health_codes;
 use platform::locked;
 use platform::metrics::Page;
+use schema::access::login::{Logins, Site};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use tenancy::access::login::{Logins, Site};
 use tokio::sync::{Notify, watch};
 
 /// How long a poll waits for a leader, which is ample for an election.

@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 use api::v1;
-use tenancy::properties::{Change, Property, Syntax};
+use schema::properties::{Change, Property, Syntax};
 
 /// The reference is the only place that describes the cluster's settings for users.
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
@@ -54,7 +54,7 @@ fn property(property: Property) -> v1::PropertyField {
 
 pub fn describe() -> v1::Forms {
     let rows = CONFIGURATION.lines().skip_while(|line| *line != SETTINGS_HEADER).skip(2);
-    let presets = backup::PRESETS.map(|preset| v1::BackupPreset {
+    let presets = schema::backups::PRESETS.map(|preset| v1::BackupPreset {
         name: preset.name.into(),
         schedule: preset.schedule.into(),
         keep: Some(preset.keep.into()),
@@ -67,7 +67,7 @@ pub fn describe() -> v1::Forms {
 }
 
 pub fn preview_schedule(request: v1::PreviewScheduleRequest) -> Result<v1::SchedulePreview> {
-    let schedule = backup::Schedule::parse(&request.schedule)
+    let schedule = schema::backups::Schedule::parse(&request.schedule)
         .map_err(|error| Error::malformed(error.to_string()).remedy("correct the schedule"))?;
     let runs =
         std::iter::successors(schedule.next_after(platform::wall_ms()), |run| schedule.next_after(*run));

@@ -44,7 +44,7 @@ pub struct Login {
 
 impl From<Caller> for Login {
     fn from(Caller { token, session, .. }: Caller) -> Login {
-        let may_change = token.is_among(tenancy::roles::Callers::OPERATORS);
+        let may_change = token.is_among(schema::roles::Callers::OPERATORS);
         let name = if token.is_login() { token.user } else { token.name };
         Login {
             name: Some(name),

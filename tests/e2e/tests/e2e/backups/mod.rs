@@ -148,7 +148,11 @@ fn one_percent_costs_under_three(cluster: &Cluster, mib: usize) -> Result<()> {
 }
 
 /// Changes a record as a backup daemon would. Tests date things back with it, because they cannot advance metad's clock.
-pub fn edit_record<T: backup::Record>(cluster: &Cluster, name: &str, edit: impl Fn(&mut T)) -> Result<()> {
+pub fn edit_record<T: schema::backups::Record>(
+    cluster: &Cluster,
+    name: &str,
+    edit: impl Fn(&mut T),
+) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let client =
             client::Cluster::connect_to(&[&cluster.dir().join("m1/admin.sock").to_string_lossy()]).await?;

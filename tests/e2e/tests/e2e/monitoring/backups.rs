@@ -7,11 +7,11 @@ mod example;
 use super::http::Https;
 use crate::backups::edit_record;
 use anyhow::{Result, anyhow, ensure};
-use backup::tiers::Standby;
-use backup::{Policy, VolumeStatus};
 use client::JobId;
 use client::records::Commit;
 use e2e::{Cluster, Host, Json, eventually};
+use schema::backups::{Policy, VolumeStatus};
+use schema::tiers::Standby;
 use serde_json::{Value, json};
 
 #[test]

@@ -15,7 +15,7 @@ use crate::state::rows::Key;
 use proto::NodeId;
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use tenancy::roles::Rights;
+use schema::roles::Rights;
 
 impl MetaState {
     /// Returns the cluster's authorities and the holders of its certificates.

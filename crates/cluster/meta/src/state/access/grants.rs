@@ -9,9 +9,9 @@ use proto::VolumeId;
 use proto::access::{AccessList, Grant, UserAccess};
 use proto::names::project_of;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::roles::Role;
+use schema::roles::privileges::OPEN_WITHOUT_GRANT;
 use std::collections::BTreeMap;
-use tenancy::roles::Role;
-use tenancy::roles::privileges::OPEN_WITHOUT_GRANT;
 
 impl MetaState {
     /// Sets whether the user's grant is read-only, or with `None` removes it. Returns an event if that is a change.

@@ -55,7 +55,7 @@ impl MetaState {
             Op::Records(commit) => Admin(self.apply_commit(at, commit)),
             Op::Audited { op, .. } => self.dispatch_op(at, op),
             Op::AuditAppend(entry) => {
-                self.append_audit(tenancy::audit::Entry::clone(entry));
+                self.append_audit(schema::audit::Entry::clone(entry));
                 Admin(Ok(AdminResponse::Done))
             }
             Op::Tick => Internal(true),

@@ -22,10 +22,10 @@ use proto::work::Unit;
 use proto::{BranchId, DriveId, Generation, Geometry, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::event::EventKind;
+use schema::properties::Property;
 use schema::refusal::AdminRefusal;
 use schema::selector::{PVE_GUEST, PVE_OWNER};
 use std::collections::{BTreeMap, BTreeSet};
-use tenancy::properties::Property;
 
 /// A point is discarded unless it is sealed this soon after the start of its minute. After an outage of metad, a seal
 /// could otherwise capture a much later state.

@@ -16,12 +16,11 @@ use crate::state::model::ClassChange;
 use crate::state::rows::Key;
 use proto::names::project_of;
 use proto::{Geometry, VolumeId};
+use schema::catalog::{Config, Definition, Entry, Expiry, WriteMode, is_required};
 use schema::event::EventKind;
 use schema::placement::Placement;
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
-use tenancy::catalog::is_required;
-use tenancy::catalog::{Config, Definition, Entry, Expiry, WriteMode};
 
 /// The number of projects, and also of classes. Each change rewrites all of them.
 const DEFINITIONS_MAX: usize = 1000;

@@ -5,7 +5,7 @@ use crate::state::MetaState;
 use crate::state::keys::KeyRefusal;
 use proto::VolumeId;
 use proto::text::abbreviate;
-use tenancy::catalog::{Layers, OFF};
+use schema::catalog::{Layers, OFF};
 
 impl MetaState {
     /// Decides whether the new volume `name` is encrypted, and returns the origin of that decision if it is. `source` is

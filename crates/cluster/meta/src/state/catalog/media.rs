@@ -3,11 +3,11 @@
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
+use schema::catalog::Source;
 use schema::placement::Media;
+use schema::properties::{Property, Value};
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeSet;
-use tenancy::catalog::Source;
-use tenancy::properties::{Property, Value};
 
 fn is_fast(media: &Value) -> bool {
     matches!(media.name(), Some("nvme" | "ssd"))

@@ -1,7 +1,7 @@
 //! Projects, classes and labels, and the properties that volumes get from them.
 //!
 //! A *project* owns the volumes whose names begin with `PROJECT/`, and has quotas and defaults. A *class* is a named set
-//! of properties. [`tenancy::properties`] lists the properties, and [`tenancy::catalog`] has the rules of inheritance. See
+//! of properties. [`schema::properties`] lists the properties, and [`schema::catalog`] has the rules of inheritance. See
 //! `docs/guides/projects.md`.
 //!
 //! # Invariants
@@ -18,11 +18,11 @@ mod media;
 mod quota;
 mod resolve;
 
-pub use tenancy::catalog::{
+pub use schema::catalog::{
     CatalogEvent, CatalogRefusal, Config, Definition, Definitions, Entry, Expiry, Source, WriteMode,
     is_required, property,
 };
-pub use tenancy::properties::{Edits, Owner, Properties, Property, Value};
+pub use schema::properties::{Edits, Owner, Properties, Property, Value};
 
 use crate::api::command::Plan;
 use crate::state::model::{Class, ClassChange};

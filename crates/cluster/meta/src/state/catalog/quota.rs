@@ -11,8 +11,8 @@ use crate::state::model::PolicyId;
 use proto::VolumeId;
 use proto::limits::NAME_MAX;
 use proto::names::project_of;
+use schema::catalog::Layers;
 use schema::refusal::AdminRefusal;
-use tenancy::catalog::Layers;
 
 /// A volume as a command would leave it.
 pub(super) struct Demand<'a> {

@@ -11,13 +11,13 @@ use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
 use proto::{NodeId, Span, VolumeId};
+use schema::catalog::{Config, Definition, Entry, Layers, OFF, ON, Source};
 use schema::placement::{FailureDomain, Placement};
+use schema::properties::Inheritance;
 use schema::refusal::AdminRefusal;
 use schema::v1;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use tenancy::catalog::{Config, Definition, Entry, Layers, OFF, ON, Source};
-use tenancy::properties::Inheritance;
 
 /// The properties that say when a write completes.
 const WRITE_RULES: [Property; 3] = [Property::MinInSync, Property::WriteThrough, Property::FailWhenDegraded];

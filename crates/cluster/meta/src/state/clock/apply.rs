@@ -2,7 +2,7 @@
 
 use crate::state::MetaState;
 use crate::state::clock::JUMP_MIN_MS;
-use backup::guard::Timeline;
+use schema::backups::guard::Timeline;
 use schema::event::EventKind;
 
 impl MetaState {

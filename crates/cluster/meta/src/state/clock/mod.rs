@@ -7,8 +7,8 @@
 
 mod apply;
 
-pub use backup::guard::{JUMP_MIN_MS, is_in_future};
 use proto::limits::JUMP_HOLD_MS;
+pub use schema::backups::guard::{JUMP_MIN_MS, is_in_future};
 use serde::{Deserialize, Serialize};
 
 /// Both clocks, as of the newest command.

@@ -6,10 +6,10 @@
 use crate::state::MetaState;
 use crate::state::catalog::Resolved;
 use proto::{BranchId, DriveId, Span, VolumeId};
+use schema::catalog::Layers;
 use schema::placement::Placement;
+use schema::properties::Property;
 use std::collections::{BTreeMap, BTreeSet};
-use tenancy::catalog::Layers;
-use tenancy::properties::Property;
 
 /// A drive becomes slow when its latency exceeds both this multiple of its pool's reference and `SLOW_MIN`. It stays
 /// slow down to half that limit, so that a drive near the limit does not keep changing sides.

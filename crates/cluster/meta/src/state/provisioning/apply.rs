@@ -10,9 +10,9 @@ use proto::control::{MetaRefusal, MetaResponse};
 use proto::limits::NAME_MAX;
 use proto::{BranchId, NodeId, VolumeId};
 use schema::event::EventKind;
+use schema::properties::{Property, Value};
+use schema::publication::HOST_MAX;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use tenancy::properties::{Property, Value};
-use tenancy::publication::HOST_MAX;
 
 fn split_ticket(export: &str) -> Option<(&str, u64)> {
     let (name, ticket) = export.split_once(':')?;

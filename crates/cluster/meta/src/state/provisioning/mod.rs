@@ -18,8 +18,8 @@
 mod apply;
 
 pub use schema::event::ProvisioningEvent;
+pub use schema::publication::{Claim, Migration, Publication};
 pub use schema::refusal::ProvisioningRefusal;
-pub use tenancy::publication::{Claim, Migration, Publication};
 
 use proto::LogIndex;
 use serde::{Deserialize, Serialize};

@@ -7,10 +7,10 @@ use crate::state::changelog::Change;
 use crate::state::in_use::Part;
 use crate::state::records::{Activity, Commit, Hold, Record};
 use crate::state::rows::Key;
-use backup::{Record as _, Task};
-use operations::procedure::Procedure;
 use proto::{BranchId, VolumeId};
+use schema::backups::{Record as _, Task};
 use schema::event::EventKind;
+use schema::procedure::Procedure;
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
 
 const ATTACHES_KEPT: usize = 32;
@@ -20,7 +20,7 @@ const ATTACH_MERGE_MS: u64 = 60_000;
 
 impl MetaState {
     /// Returns the state of backups, standbys, tiers and the read cache.
-    pub fn backups(&self) -> &backup::Records {
+    pub fn backups(&self) -> &schema::backups::Records {
         &self.records.decoded
     }
 
@@ -30,7 +30,7 @@ impl MetaState {
     }
 
     /// Writes a record on metad's own behalf.
-    pub(crate) fn put_record<T: backup::Record>(&mut self, name: &str, value: &T) {
+    pub(crate) fn put_record<T: schema::backups::Record>(&mut self, name: &str, value: &T) {
         let key = T::key(name);
         let version = self.applied().0;
         // A commit in the same command counts its rows up from 0.

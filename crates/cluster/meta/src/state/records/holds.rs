@@ -25,7 +25,7 @@ impl MetaState {
             Some((volume, Allowed::Never)) => self.check_not_held(volume),
             Some((volume, Allowed::BetweenJobs)) => {
                 let name = self.live_name(volume)?;
-                let lock = backup::volume_lock(&name);
+                let lock = schema::backups::volume_lock(&name);
                 let task = self.backups().pending_tasks().find(|task| task.work.locks().contains(&lock));
                 let Some(task) = task else { return Ok(()) };
                 let reason = format!("in use by job {}; wait for that job, or cancel it", task.id.job());

@@ -1,6 +1,6 @@
 //! The state that metad keeps for clients that manage volumes, such as the backup daemons.
 //!
-//! - A *record* is one object of the crate `backup`, such as a repository or a task. Versions let several daemons
+//! - A *record* is one object of [`schema::backups`], such as a repository or a task. Versions let several daemons
 //!   compete for one.
 //! - A [`Hold`] keeps guests away from a volume whose contents are absent or belong to such a daemon.
 //! - A volume's [`Activity`] says when guests have used it, for lifecycle rules.
@@ -18,9 +18,9 @@ mod holds;
 pub use schema::event::RecordEvent;
 pub use schema::refusal::RecordRefusal;
 
-use backup::Object;
 use proto::control::clients::ClientReport;
 use proto::{NodeId, VolumeId};
+use schema::backups::Object;
 use schema::refusal::AdminRefusal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -90,7 +90,7 @@ pub struct Records {
     /// The row of each key.
     by_key: BTreeMap<String, (u64, u32)>,
     /// The values of `rows`.
-    decoded: backup::Records,
+    decoded: schema::backups::Records,
     pub(super) holds: BTreeMap<VolumeId, Hold>,
     pub(super) activities: BTreeMap<VolumeId, Activity>,
     /// The latest report of each node's clients.

@@ -8,11 +8,11 @@ use super::{LostIds, Recovery, found_name};
 use crate::state::MetaState;
 use crate::state::changelog::ChangeLog;
 use crate::state::model::{JobState, SnapshotState};
-use backup::guard::Pause;
-use backup::tiers::{ColdState, ColdVolume};
 use proto::limits::LINEAGE_BITS;
 use proto::{BranchId, ClusterId, Generation, LogIndex};
+use schema::backups::guard::Pause;
 use schema::event::{DownCause, EventKind};
+use schema::tiers::{ColdState, ColdVolume};
 use std::collections::BTreeSet;
 
 /// 2020-01-01 in Unix seconds. Counter bounds are computed from the time elapsed since then.
@@ -164,7 +164,7 @@ impl MetaState {
         for task in Vec::from_iter(self.backups().pending_tasks().cloned()) {
             self.put_record(&task.id.record_name(), &task.after_restore(at_ms));
         }
-        for mut stored in self.backups().all::<operations::procedure::Procedure>() {
+        for mut stored in self.backups().all::<schema::procedure::Procedure>() {
             stored.value.cancel |= stored.value.is_running();
             self.put_record(&stored.name, &stored.value);
         }

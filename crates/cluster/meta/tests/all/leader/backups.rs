@@ -1,7 +1,6 @@
 //! The leader's decisions about backups and lifecycle rules.
 
 use crate::common::fleet::*;
-use backup::{DaemonStatus, Policy, Record, RepositoryConfig, Task, TaskId, Work};
 use errors::ErrorCode;
 use leader::backups::{Call, Inputs, Request};
 use leader::{AdminRequest, Proposal};
@@ -11,6 +10,7 @@ use meta::records::Commit;
 use meta::{AdminResponse, MetaState};
 use proto::{JobId, RequestId, Span};
 use schedule::calendar::DAY;
+use schema::backups::{DaemonStatus, Policy, Record, RepositoryConfig, Task, TaskId, Work};
 use schema::v1;
 
 fn commit<T: Record>(name: &str, value: &T) -> Commit {
@@ -108,7 +108,7 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
     let mut fleet = fleet();
     change(&mut fleet, 1, policy("yearly")).unwrap();
     let volumes = (0..1700).map(|number| format!("v{number}")).collect();
-    let run = backup::PolicyStatus { volumes, unsubmitted: 1700, ..Default::default() };
+    let run = schema::backups::PolicyStatus { volumes, unsubmitted: 1700, ..Default::default() };
     fleet.admin(AdminRequest::Records(commit("p", &run))).unwrap();
     fleet.until("the first tasks", 10, |fleet| !pending(fleet).is_empty());
     fleet.change_leader();
@@ -152,7 +152,7 @@ fn a_run_that_exceeds_one_command_divides_no_guest() {
         fleet.ready(disk, 1);
         volumes[position] = disk.into();
     }
-    let run = backup::PolicyStatus { volumes, unsubmitted: 700, ..Default::default() };
+    let run = schema::backups::PolicyStatus { volumes, unsubmitted: 700, ..Default::default() };
     fleet.admin(AdminRequest::Records(commit("p", &run))).unwrap();
     fleet.run(Span::secs(10));
     let groups = pending_groups(&fleet);

@@ -2,8 +2,6 @@
 
 use crate::common::MIB;
 use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
-use backup::tiers::TierWork;
-use backup::{Record, Task, TaskId, Work};
 use errors::ErrorCode;
 use leader::admin::{ShrinkOptions, SnapshotName};
 use leader::{AdminRequest, Caller, ServiceEvent, Token};
@@ -13,7 +11,9 @@ use meta::{ClassChange, MetaState};
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaRequest};
 use proto::{BranchId, NodeId, ProcessNumber, Span, VolumeId};
-use tenancy::roles::{Principal, Rights, Role};
+use schema::backups::{Record, Task, TaskId, Work};
+use schema::roles::{Principal, Rights, Role};
+use schema::tiers::TierWork;
 
 /// Returns a cluster with the snapshot `v@s`.
 fn with_snapshot() -> (Fleet, VolumeId, BranchId) {

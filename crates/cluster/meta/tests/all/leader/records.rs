@@ -1,13 +1,13 @@
 //! The records of clients, holds, and the activity of volumes.
 
 use crate::common::fleet::*;
-use backup::Record;
-use backup::tiers::{ColdState, ColdVolume, ListedSnapshot};
 use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::MetaState;
 use meta::records::{Commit, Hold};
 use proto::control::{MetaRefusal, VolumeRef};
+use schema::backups::Record;
+use schema::tiers::{ColdState, ColdVolume, ListedSnapshot};
 
 fn write(fleet: &mut Fleet, key: &str, expected: u64, value: Option<&str>) -> Result<(), ErrorCode> {
     let expected = [(key.into(), expected)].into();
@@ -24,8 +24,8 @@ fn hold(fleet: &mut Fleet, name: &str, ticket: Option<u64>) -> Result<(), ErrorC
 #[test]
 fn a_record_is_written_only_at_the_expected_version() {
     let mut fleet = Fleet::new(3);
-    let other = backup::DaemonStatus::key("n1");
-    write(&mut fleet, &other, 0, Some(&backup::DaemonStatus::default().encode())).unwrap();
+    let other = schema::backups::DaemonStatus::key("n1");
+    write(&mut fleet, &other, 0, Some(&schema::backups::DaemonStatus::default().encode())).unwrap();
     ["backup/age-reset/1", "backup/age-reset/2"]
         .into_iter()
         .for_each(|key| write(&mut fleet, key, 0, Some("1")).unwrap());

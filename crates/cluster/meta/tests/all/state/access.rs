@@ -4,7 +4,7 @@ use crate::common::World;
 use meta::access::{AccessOp, Applicant, Enrolled, User};
 use meta::{AdminRefusal, AdminResponse, Command, Op};
 use proto::{LogIndex, NodeId, ProcessNumber};
-use tenancy::roles::{Rights, Role};
+use schema::roles::{Rights, Role};
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -343,7 +343,7 @@ fn an_unsealed_protected_snapshot_blocks_trashing() {
 #[test]
 fn grants_are_suspended_in_the_trash_and_survive_a_new_certificate() {
     use meta::access::{AccessOp, User};
-    use tenancy::roles::{Rights, Role};
+    use schema::roles::{Rights, Role};
     let (mut world, volume, _) = World::with_volume(3, SIZE);
     let user = |key| {
         let user = User { role: Rights::cluster(Role::Nbd), key, issuer: 0, expires_ms: 0 };

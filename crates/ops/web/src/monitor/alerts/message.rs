@@ -1,8 +1,8 @@
 //! The words of an alert. `docs/reference/formats.md` describes its JSON.
 
 use super::tracker::Change;
-use operations::alerts::Problem;
 use proto::text::format_date;
+use schema::alerts::Problem;
 use serde_json::{Value, json};
 
 /// The most bytes of a title.

@@ -6,7 +6,7 @@ use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{self as smtp, Tls, TlsParameters};
 use lettre::{SmtpTransport, Transport};
-use operations::alerts::{AlertTarget, Protocol};
+use schema::alerts::{AlertTarget, Protocol};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;

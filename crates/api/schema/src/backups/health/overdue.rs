@@ -1,0 +1,125 @@
+//! Which scheduled backups and drills are overdue.
+//!
+//! Work takes time and is retried, so it becomes overdue only after a grace period. That is one interval of its
+//! schedule, within limits.
+
+use super::Records;
+use crate::backups::{DrillResult, Policy, PolicyStatus, Schedule, VolumeStatus, Work, volume_record_name};
+use schedule::calendar::{DAY, HOUR, MINUTE};
+use std::collections::BTreeMap;
+
+const GRACE_MIN_MS: u64 = 10 * MINUTE;
+const BACKUP_GRACE_MAX_MS: u64 = 6 * HOUR;
+/// Drills run one at a time, so the last one of a policy may wait for long.
+const DRILL_GRACE_MAX_MS: u64 = DAY;
+/// A daemon starts a run by its own clock, and the snapshot is dated by that of the leader.
+const CLOCK_TOLERANCE_MS: u64 = 30_000;
+
+/// A scheduled backup or drill that should have ended by now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Overdue<'a> {
+    /// The policy.
+    pub policy: &'a str,
+    /// Its repository.
+    pub repository: &'a str,
+    /// The volume, or `None` if the policy has not been run and has never selected any.
+    pub volume: Option<&'a str>,
+    /// When the work was due, in Unix milliseconds.
+    pub due_ms: u64,
+}
+
+/// The backups or the drills of one policy.
+struct Series<'a> {
+    schedule: &'a Schedule,
+    grace_max_ms: u64,
+    /// When the policy last started them, or 0.
+    started_ms: u64,
+}
+
+/// Returns the time up to which all work that was due must have ended.
+fn deadline_ms(series: &Series, now_ms: u64) -> Option<u64> {
+    let latest = series.schedule.last_until(now_ms)?;
+    let interval = series.schedule.next_after(latest)? - latest;
+    now_ms.checked_sub(interval.clamp(GRACE_MIN_MS, series.grace_max_ms))
+}
+
+impl Records {
+    /// Returns the overdue backups, by policy and volume.
+    #[must_use]
+    pub fn overdue_backups(&self, now_ms: u64) -> Vec<Overdue<'_>> {
+        fn series<'a>(policy: &'a Policy, run: &PolicyStatus) -> Option<Series<'a>> {
+            Some(Series {
+                schedule: &policy.schedule,
+                grace_max_ms: BACKUP_GRACE_MAX_MS,
+                started_ms: run.run_ms,
+            })
+        }
+        fn subjects(work: &Work) -> &[String] {
+            if let Work::Backup(work) = work { &work.volumes } else { &[] }
+        }
+        self.overdue(now_ms, series, subjects, |name| {
+            Some(self.find::<VolumeStatus>(name)?.last.as_ref()?.taken_ms)
+        })
+    }
+
+    /// Returns the overdue drills, by policy and volume. A drill that has failed is not overdue.
+    #[must_use]
+    pub fn overdue_drills(&self, now_ms: u64) -> Vec<Overdue<'_>> {
+        fn series<'a>(policy: &'a Policy, run: &PolicyStatus) -> Option<Series<'a>> {
+            let schedule = &policy.drills.as_ref()?.schedule;
+            Some(Series { schedule, grace_max_ms: DRILL_GRACE_MAX_MS, started_ms: run.drill_ms })
+        }
+        fn subjects(work: &Work) -> &[String] {
+            if let Work::Drill(work) = work { std::slice::from_ref(&work.backup) } else { &[] }
+        }
+        self.overdue(now_ms, series, subjects, |name| Some(self.find::<DrillResult>(name)?.finished_ms))
+    }
+
+    /// `subjects` returns the volumes of a task of the kind in question. `latest_ms` returns the time of the latest
+    /// result with a record name.
+    fn overdue(
+        &self,
+        now_ms: u64,
+        series: for<'p> fn(&'p Policy, &PolicyStatus) -> Option<Series<'p>>,
+        subjects: fn(&Work) -> &[String],
+        latest_ms: impl Fn(&str) -> Option<u64>,
+    ) -> Vec<Overdue<'_>> {
+        let mut waiting_since = BTreeMap::new();
+        for task in self.pending_tasks() {
+            for volume in subjects(&task.work) {
+                waiting_since.entry((task.work.repository(), volume.as_str())).or_insert(task.created_ms);
+            }
+        }
+        let exempt = self.exempt_volumes();
+        let never = PolicyStatus::default();
+        let mut found = Vec::new();
+        for (name, policy) in self.named::<Policy>() {
+            let run = self.find::<PolicyStatus>(name);
+            let repository = policy.repository.as_str();
+            let Some(series) = series(policy, run.unwrap_or(&never)) else { continue };
+            let Some(deadline) = deadline_ms(&series, now_ms) else { continue };
+            let Some(last_due) = series.schedule.last_until(deadline) else { continue };
+            // Returns the first time that the schedule has missed since `time`.
+            let missed_since = |time: u64| {
+                let time = policy.latest(time, now_ms);
+                (time < last_due).then(|| series.schedule.next_after(time)).flatten()
+            };
+            let unstarted = missed_since(series.started_ms);
+            let volumes = run.map_or(&[][..], |run| &run.volumes);
+            let overdue = |volume, due_ms| Overdue { policy: name, repository, volume, due_ms };
+            found.extend(unstarted.filter(|_| volumes.is_empty()).map(|due_ms| overdue(None, due_ms)));
+            for volume in volumes.iter().map(String::as_str).filter(|volume| !exempt.contains(volume)) {
+                let due_ms = match latest_ms(&volume_record_name(repository, volume)) {
+                    Some(time) => missed_since(time.saturating_add(CLOCK_TOLERANCE_MS)),
+                    // The policy may have selected the volume only recently, so its age says nothing.
+                    None => {
+                        let since = waiting_since.get(&(Some(repository), volume)).copied();
+                        since.filter(|since| *since <= deadline).or(unstarted)
+                    }
+                };
+                found.extend(due_ms.map(|due_ms| overdue(Some(volume), due_ms)));
+            }
+        }
+        found
+    }
+}

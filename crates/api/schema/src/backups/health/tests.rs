@@ -1,0 +1,227 @@
+use super::*;
+use crate::backups::{
+    BackupWork, CatalogEntry, Drills, Incident, Retention, Schedule, TaskId, TaskState, Work,
+};
+use crate::tiers::{ColdState, RecoveryPoint};
+use schedule::calendar::{DAY, HOUR, MINUTE};
+use std::collections::BTreeMap;
+
+/// A midnight.
+const START: u64 = 20_000 * DAY;
+
+/// The records of a metad, and the state that follows them.
+#[derive(Default)]
+struct Cluster {
+    records: BTreeMap<String, (String, u64)>,
+    version: u64,
+    state: Records,
+    progress: Progress,
+}
+
+impl Cluster {
+    /// Returns a cluster whose policy `p` was created just before [`START`].
+    fn with_policy(schedule: &str, drills: Option<&str>) -> Cluster {
+        let parse = |text| Schedule::parse(text).unwrap();
+        let policy = Policy {
+            repository: "r".into(),
+            volumes: Vec::new(),
+            selector: None,
+            group: false,
+            schedule: parse(schedule),
+            keep: Retention::default(),
+            keep_local: 1,
+            hooks: None,
+            drills: drills.map(|text| Drills { schedule: parse(text), command: None, timeout_ms: 0 }),
+            bwlimit: None,
+            created_ms: START - 1,
+        };
+        let mut cluster = Cluster::default();
+        cluster.put("p", &policy);
+        cluster
+    }
+
+    fn put<T: Record>(&mut self, name: &str, value: &T) {
+        self.version += 1;
+        self.records.insert(T::key(name), (serde_json::to_string(value).unwrap(), self.version));
+    }
+
+    fn run(&mut self, at: u64, volumes: &[&str]) {
+        let volumes = volumes.iter().map(ToString::to_string).collect();
+        self.put("p", &PolicyStatus { run_ms: START + at, drill_ms: START, volumes, ..Default::default() });
+    }
+
+    fn back_up(&mut self, volume: &str, taken_ms: u64, failure: Option<&str>) {
+        let status = VolumeStatus {
+            repository: "r".into(),
+            volume: volume.into(),
+            last: Some(CatalogEntry { taken_ms, ..CatalogEntry::default() }),
+            failure: failure.map(|message| Incident { time_ms: taken_ms, message: message.into() }),
+            ..VolumeStatus::default()
+        };
+        self.put(&format!("r/{volume}"), &status);
+    }
+
+    fn task(&mut self, id: u64, at: u64, change: impl FnOnce(&mut Task)) {
+        let work =
+            BackupWork { repository: "r".into(), volumes: vec!["new".into()], ..BackupWork::default() };
+        let mut task = Task::new(TaskId(id), Work::Backup(work), START + at);
+        change(&mut task);
+        self.put(&task.id.record_name(), &task);
+    }
+
+    fn warnings(&mut self, at: u64) -> Vec<Warning> {
+        self.state =
+            self.records.iter().map(|(key, (json, version))| (key.clone(), json.clone(), *version)).collect();
+        self.state.warnings(&[], &mut self.progress, START + at)
+    }
+
+    fn codes(&mut self, at: u64) -> String {
+        Vec::from_iter(self.warnings(at).iter().map(|warning| warning.code)).join(" ")
+    }
+}
+
+fn cold(volume: &str, state: ColdState) -> ColdVolume {
+    ColdVolume {
+        volume: volume.into(),
+        branch: 1,
+        repository: "r".into(),
+        state,
+        bytes: 100,
+        since_ms: 0,
+        size: 0,
+        snapshots: None,
+    }
+}
+
+#[test]
+fn a_cluster_without_backups_is_silent_unless_a_record_is_unreadable() {
+    let mut cluster = Cluster::default();
+    assert_eq!(cluster.codes(DAY), "");
+    cluster.records.insert(Policy::key("p"), ("[]".into(), 1));
+    assert_eq!(cluster.codes(DAY), "BACKUP_FAILED");
+    assert!(cluster.state.keys_for_metrics().is_empty());
+    assert!(cluster.state.tier_usage(std::iter::repeat_with(|| panic!("the volumes were read"))).is_empty());
+}
+
+#[test]
+fn a_backup_is_overdue_after_one_interval_but_at_most_six_hours() {
+    for (schedule, limit) in
+        [("*/30 * * * *", HOUR), ("0 0 * * *", DAY + 6 * HOUR), ("* * * * *", 11 * MINUTE)]
+    {
+        let mut cluster = Cluster::with_policy(schedule, None);
+        cluster.run(0, &["a"]);
+        // The leader's clock is a little behind.
+        cluster.back_up("a", START - 2000, None);
+        assert_eq!([cluster.codes(limit - 1), cluster.codes(limit)], ["", "BACKUP_OVERDUE"], "{schedule}");
+        cluster.back_up("a", START + limit, None);
+        assert_eq!(cluster.codes(limit), "");
+    }
+}
+
+#[test]
+fn a_policy_that_no_daemon_runs_is_overdue() {
+    let mut cluster = Cluster::with_policy("0 * * * *", Some("0 0 * * *"));
+    assert_eq!([cluster.codes(HOUR - 1), cluster.codes(HOUR)], ["", "BACKUP_OVERDUE"]);
+    assert_eq!(cluster.codes(DAY), "BACKUP_OVERDUE DRILL_OVERDUE");
+    assert_eq!(cluster.warnings(DAY)[0].since_ms, Some(START));
+}
+
+#[test]
+fn a_new_volume_is_overdue_only_if_its_first_backup_takes_too_long() {
+    let mut cluster = Cluster::with_policy("0 * * * *", None);
+    cluster.run(DAY, &["new"]);
+    cluster.task(1, DAY, |_| {});
+    assert_eq!(cluster.codes(DAY + 1), "");
+    cluster.run(DAY + HOUR, &["new"]);
+    cluster.task(1, DAY, |task| (task.state, task.claims) = (TaskState::Running, 1));
+    assert_eq!(cluster.codes(DAY + HOUR), "BACKUP_OVERDUE");
+}
+
+#[test]
+fn many_failures_are_one_warning_without_cold_volumes_and_standbys() {
+    let mut cluster = Cluster::default();
+    (0..5000).for_each(|n| cluster.back_up(&format!("v{n}"), START + n, Some("no route")));
+    cluster.put("1", &cold("v0", ColdState::Cold));
+    cluster.put("v1", &Standby { max_lag_ms: u64::MAX, ..Standby::default() });
+    let [warning] = &cluster.warnings(0)[..] else { panic!("expected one warning") };
+    assert_eq!(warning.text, "The backup of volume v2 to r failed: no route (and 4997 more)");
+    cluster.records.retain(|key, _| !key.starts_with(VolumeStatus::PREFIX));
+    assert_eq!(cluster.codes(0), "");
+}
+
+#[test]
+fn drills_damage_and_the_metadata_have_warnings() {
+    let mut cluster = Cluster::with_policy("0 0 1 1 *", Some("0 0 * * *"));
+    cluster.run(0, &["a"]);
+    let passed = DrillResult { finished_ms: START + HOUR, ..DrillResult::default() };
+    cluster.put("r/a", &passed);
+    assert_eq!([cluster.codes(2 * DAY - 1), cluster.codes(2 * DAY)], ["", "DRILL_OVERDUE"]);
+    cluster.put("r/a", &DrillResult { finished_ms: START + 2 * DAY, failure: Some("fsck".into()), ..passed });
+    let metadata_failure = Some(Incident::default());
+    cluster
+        .put("r", &RepositoryStatus { damaged: vec!["id".into()], metadata_failure, ..Default::default() });
+    assert_eq!(cluster.codes(2 * DAY), "BACKUP_FAILED BACKUP_DAMAGED DRILL_FAILED");
+}
+
+#[test]
+fn tasks_are_stalled_only_while_no_daemon_works_on_any() {
+    let mut cluster = Cluster::default();
+    let run = |task: &mut Task| (task.state, task.claims) = (TaskState::Running, 1);
+    cluster.task(1, 0, |_| {});
+    assert_eq!(cluster.codes(2 * MINUTE), "");
+    // A further submission is no sign of a daemon.
+    cluster.task(2, 3 * MINUTE, |_| {});
+    assert_eq!(cluster.codes(3 * MINUTE), "BACKUP_TASKS_STALLED");
+    for minute in 4..9 {
+        cluster.task(1, 0, run);
+        assert_eq!(cluster.codes(minute * MINUTE), "");
+    }
+    assert_eq!(cluster.codes(11 * MINUTE), "BACKUP_TASKS_STALLED");
+    cluster.task(1, 0, |task| (task.claims, task.failures) = (9, 9));
+    assert_eq!([12, 24, 25].map(|minute| cluster.codes(minute * MINUTE)), ["", "", "BACKUP_TASKS_STALLED"]);
+}
+
+#[test]
+fn a_standby_lags_by_the_age_of_its_data() {
+    let mut cluster = Cluster::default();
+    let point = Some(RecoveryPoint { taken_ms: START, synced_ms: START + HOUR, ..RecoveryPoint::default() });
+    cluster.put("db", &Standby { max_lag_ms: HOUR, point, ..Standby::default() });
+    assert_eq!([cluster.codes(HOUR), cluster.codes(HOUR + 1)], ["", "STANDBY_LAGGING"]);
+    assert_eq!(cluster.warnings(DAY)[0].since_ms, Some(START + HOUR));
+}
+
+#[test]
+fn a_cold_volume_counts_only_towards_the_cold_tier() {
+    let mut cluster = Cluster::default();
+    for (tier, location, max) in [("hot", "fast", 20), ("cold", "r", 99)] {
+        cluster.put(tier, &TierConfig { location: location.into(), max_bytes: Some(max), cost_per_gb: 0.0 });
+    }
+    cluster.put("1", &cold("a", ColdState::Cold));
+    cluster.put("2", &cold("b", ColdState::Conflict));
+    assert_eq!(cluster.codes(0), "TIER_CONFLICT");
+    let volumes = [(1, "fast"), (2, "fast"), (3, "fast"), (4, "other")];
+    let tiers = cluster.state.tier_usage(volumes.into_iter().map(|(id, pool)| Occupant {
+        id,
+        pool: pool.into(),
+        bytes: 10,
+    }));
+    assert_eq!(Vec::from_iter(tiers.iter().map(|usage| (usage.volumes, usage.bytes))), [(2, 20), (1, 100)]);
+    let warnings = cluster.state.warnings(&tiers, &mut cluster.progress, START);
+    assert_eq!(warnings.len(), 2);
+    assert_eq!(warnings[1].text, "The cold tier holds 100 B, but its maximum is 99 B");
+}
+
+#[test]
+fn a_node_that_lacks_a_repository_is_named_while_the_cluster_has_that_repository() {
+    let failure = Some(errors::Failure::new(errors::ErrorCode::UNUSABLE_REPOSITORY, "not mounted"));
+    let checks = vec![crate::backups::HostCheck {
+        need: crate::backups::Need::Repository("r".into()),
+        version: 1,
+        failure,
+    }];
+    let mut cluster = Cluster::default();
+    cluster.put("n2", &crate::backups::DaemonStatus { checks, ..Default::default() });
+    assert_eq!(cluster.codes(0), "");
+    cluster.put("r", &crate::backups::RepositoryConfig { connected: true, ..Default::default() });
+    assert_eq!(cluster.warnings(0)[0].text, "Node n2 cannot use repository r: not mounted");
+}

@@ -1,0 +1,227 @@
+//! The warnings for the cluster's status.
+//!
+//! An outage of a repository affects all volumes at once, so a code about volumes yields at most one warning. It
+//! describes the oldest case, and counts the others.
+
+use super::{Overdue, Records, TierUsage};
+use crate::backups::{DrillResult, RepositoryStatus, Task, TaskState};
+use crate::tiers::{ColdState, ColdVolume, Standby};
+use errors::health_codes;
+use proto::text::{format_date, format_ms, format_size};
+use schedule::calendar::MINUTE;
+
+/// A daemon rewrites a running task every few seconds, and claims a queued one at once.
+const STALLED_AFTER_MS: u64 = 2 * MINUTE;
+/// Exceeds the longest pause before a failed task is retried.
+const RETRY_STALLED_AFTER_MS: u64 = 12 * MINUTE;
+
+/// Remembers when [`Records::warnings`] last saw that a daemon had worked on a task.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Progress {
+    version: u64,
+    seen_ms: u64,
+}
+
+/// A problem that needs attention.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Warning {
+    /// The health code, which `blockctl explain` describes.
+    pub code: &'static str,
+    /// The description of the problem.
+    pub text: String,
+    /// What to do.
+    pub action: String,
+    /// When the problem began, in Unix milliseconds, if that is known.
+    pub since_ms: Option<u64>,
+}
+
+impl Warning {
+    fn new(code: &'static str, text: String, action: impl Into<String>) -> Warning {
+        Warning { code, text, action: action.into(), since_ms: None }
+    }
+
+    fn since(self, time_ms: u64) -> Warning {
+        Warning { since_ms: Some(time_ms), ..self }
+    }
+}
+
+/// Returns the earliest of `cases`, with the number of the others added to its text.
+fn summarize(cases: impl Iterator<Item = Warning>) -> Option<Warning> {
+    let mut count = 0;
+    let mut warning = cases.inspect(|_| count += 1).min_by_key(|case| case.since_ms)?;
+    if count > 1 {
+        warning.text = format!("{} (and {} more)", warning.text, count - 1);
+    }
+    Some(warning)
+}
+
+fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Warning {
+    let policy = overdue.policy;
+    let due = format_date(overdue.due_ms);
+    let text = match overdue.volume {
+        Some(volume) => format!("The {noun} of volume {volume} by policy {policy} was due at {due}"),
+        None => format!("Policy {policy} has not started the {noun}s that were due at {due}"),
+    };
+    Warning::new(code, text, format!("blockctl backup policy show {policy}; blockctl job list"))
+        .since(overdue.due_ms)
+}
+
+impl Records {
+    /// Returns the current warnings. `tiers` is the result of [`Records::tier_usage`].
+    #[must_use]
+    pub fn warnings(&self, tiers: &[TierUsage], progress: &mut Progress, now_ms: u64) -> Vec<Warning> {
+        let overdue = |code, noun, cases: Vec<Overdue>| {
+            summarize(cases.iter().map(|case| describe_overdue(code, noun, case)))
+        };
+        let all = [
+            self.check_readable()
+                .err()
+                .map(|failure| Warning::new(health_codes::BACKUP_FAILED, failure.message, failure.fix)),
+            self.stalled_tasks(progress, now_ms),
+            self.waiting_tasks(),
+            self.backup_failures(),
+            overdue(health_codes::BACKUP_OVERDUE, "backup", self.overdue_backups(now_ms)),
+            self.damage(),
+            self.drill_failures(),
+            overdue(health_codes::DRILL_OVERDUE, "drill", self.overdue_drills(now_ms)),
+            self.lag(now_ms),
+            self.cold_conflicts(),
+        ];
+        let lacks = self.needs().into_keys().filter_map(|need| self.lack_of(&need));
+        all.into_iter().flatten().chain(lacks).chain(tiers.iter().filter_map(overfull)).collect()
+    }
+
+    /// Returns the warning that names the nodes that cannot use `need`, if there are any.
+    #[must_use]
+    pub fn lack_of(&self, need: &crate::backups::Need) -> Option<Warning> {
+        let lacking = self.lacking(need);
+        let (_, failure) = lacking.first()?;
+        let noun = if lacking.len() == 1 { "Node" } else { "Nodes" };
+        let nodes = Vec::from_iter(lacking.iter().map(|(node, _)| *node)).join(", ");
+        let text = format!("{noun} {nodes} cannot use {need}: {}", failure.summary());
+        Some(Warning::new(health_codes::NODE_CHECK_FAILED, text, failure.fix.clone()))
+    }
+
+    fn stalled_tasks(&self, progress: &mut Progress, now_ms: u64) -> Option<Warning> {
+        // The leader changes only tasks that no daemon has claimed, except when it cancels one.
+        let claimed = self.named::<Task>().filter(|(_, task)| task.claims > 0);
+        let version = claimed.map(|(name, _)| self.version::<Task>(name)).max().unwrap_or(0);
+        if version > progress.version {
+            *progress = Progress { version, seen_ms: now_ms };
+        }
+        let is_pausing =
+            self.pending_tasks().any(|task| task.state == TaskState::Queued && task.failures > 0);
+        let limit = if is_pausing { RETRY_STALLED_AFTER_MS } else { STALLED_AFTER_MS };
+        let since = |task: &Task| task.created_ms.max(progress.seen_ms);
+        let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
+        summarize(stalled.map(|task| {
+            let text =
+                format!("No backup daemon is working on job {} ({})", task.id.job(), task.work.describe());
+            let action = "on each node: systemctl start blockd-backup";
+            Warning::new(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
+        }))
+    }
+
+    fn waiting_tasks(&self) -> Option<Warning> {
+        summarize(self.pending_tasks().filter(|task| task.waits > 0).filter_map(|task| {
+            let failure = task.failure.as_ref()?;
+            let id = task.id.job();
+            let repository =
+                task.work.repository().map(|name| format!(", repository {name}")).unwrap_or_default();
+            let text =
+                format!("Job {id} ({}{repository}) is waiting: {}", task.work.describe(), failure.summary());
+            let action = format!("remove the cause, and the job continues; or run blockctl job cancel {id}");
+            Some(Warning::new(health_codes::BACKUP_JOB_WAITING, text, action))
+        }))
+    }
+
+    fn backup_failures(&self) -> Option<Warning> {
+        let volumes = self.failed_backups().filter_map(|status| {
+            Some((Some(status.volume.as_str()), status.repository.as_str(), status.failure.as_ref()?))
+        });
+        let metadata = self
+            .named::<RepositoryStatus>()
+            .filter_map(|(name, status)| Some((None, name, status.metadata_failure.as_ref()?)));
+        summarize(volumes.chain(metadata).map(|(volume, repository, incident)| {
+            let subject = volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
+            let text = format!("The backup of {subject} to {repository} failed: {}", incident.message);
+            let argument = volume.unwrap_or("--metadata");
+            let action = format!(
+                "remove the cause, and run blockctl backup create {argument} --repository {repository}"
+            );
+            Warning::new(health_codes::BACKUP_FAILED, text, action).since(incident.time_ms)
+        }))
+    }
+
+    fn damage(&self) -> Option<Warning> {
+        let damaged = self
+            .named::<RepositoryStatus>()
+            .flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)));
+        summarize(damaged.map(|(repository, id)| {
+            let action =
+                format!("make new backups, and run blockctl backup verify --repository {repository}");
+            let text = format!("Backup {id} in {repository} is damaged");
+            Warning::new(health_codes::BACKUP_DAMAGED, text, action)
+        }))
+    }
+
+    fn drill_failures(&self) -> Option<Warning> {
+        let failed = self.values::<DrillResult>().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
+        summarize(failed.map(|(drill, failure)| {
+            let volume = &drill.volume;
+            let repository = &drill.repository;
+            let text = format!("The restore drill of volume {volume} from {repository} failed: {failure}");
+            let command = drill.command.as_ref().map(|name| format!(" --command {name}")).unwrap_or_default();
+            let action = format!(
+                "remove the cause, and run blockctl backup drill {volume} --repository {repository}{command}"
+            );
+            Warning::new(health_codes::DRILL_FAILED, text, action).since(drill.finished_ms)
+        }))
+    }
+
+    fn lag(&self, now_ms: u64) -> Option<Warning> {
+        let lagging = self.named::<Standby>().filter(|(_, standby)| standby.is_lagging(now_ms));
+        summarize(lagging.map(|(name, standby)| {
+            if standby.replaced {
+let text = format!("Standby {name} is no longer updated, because its name now belongs to another volume");
+let action = format!("to follow that one: blockctl standby remove {name}, rename the volume, and add the standby again");
+return Warning::new(health_codes::STANDBY_LAGGING, text, action);
+}
+let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
+            let limit = format_ms(standby.max_lag_ms);
+            let (cause, action) = match &standby.failure {
+                Some(failure) => {
+                    (format!(": {}", failure.message), "remove the cause; the update is retried".into())
+                }
+                None => (
+                    String::new(),
+                    format!("check that the other cluster still backs it up to {}", standby.repository),
+                ),
+            };
+            let text = format!("Standby {name} is more than {limit} behind{cause}");
+            Warning::new(health_codes::STANDBY_LAGGING, text, action).since(since)
+        }))
+    }
+
+    fn cold_conflicts(&self) -> Option<Warning> {
+        let mut cold = Vec::from_iter(self.values::<ColdVolume>());
+        cold.sort_by_key(|cold| cold.since_ms);
+        summarize(cold.iter().filter(|cold| cold.state == ColdState::Conflict).map(|cold| {
+            let text = format!("Volume {} has been used although its data is in the cold tier", cold.volume);
+            let action = "stop its guest, and see blockctl explain TIER_CONFLICT";
+            Warning::new(health_codes::TIER_CONFLICT, text, action)
+        }))
+    }
+}
+
+fn overfull(usage: &TierUsage) -> Option<Warning> {
+    let tier = usage.tier;
+    let max = usage.config.max_bytes.filter(|max| usage.bytes > *max)?;
+    let text = format!(
+        "The {tier} tier holds {}, but its maximum is {}",
+        format_size(usage.bytes),
+        format_size(max)
+    );
+    let action = format!("move volumes to another tier, or raise the limit with blockctl tier set {tier}");
+    Some(Warning::new(health_codes::TIER_FULL, text, action))
+}

@@ -1,0 +1,163 @@
+//! Converts between the records and the messages of the API, where both metad and its clients need that.
+
+use crate::backups::{CatalogEntry, DrillResult, RepositoryConfig, RepositorySecret};
+use crate::tiers::cache::Settings;
+use crate::tiers::{Action, Rule, Tier};
+use crate::v1::{self, LifecycleAction, TierLevel};
+
+impl Tier {
+    /// Returns the tier in the API.
+    #[must_use]
+    pub fn to_api(self) -> TierLevel {
+        match self {
+            Tier::Hot => TierLevel::Hot,
+            Tier::Warm => TierLevel::Warm,
+            Tier::Cold => TierLevel::Cold,
+        }
+    }
+
+    /// Returns the tier, unless `level` is unspecified.
+    #[must_use]
+    pub fn from_api(level: TierLevel) -> Option<Tier> {
+        Tier::ALL.into_iter().find(|tier| tier.to_api() == level)
+    }
+}
+
+impl Action {
+    /// Returns the action in the API.
+    #[must_use]
+    pub fn to_api(self) -> LifecycleAction {
+        match self {
+            Action::Move(Tier::Hot) => LifecycleAction::MoveToHot,
+            Action::Move(Tier::Warm) => LifecycleAction::MoveToWarm,
+            Action::Move(Tier::Cold) => LifecycleAction::MoveToCold,
+            Action::Delete => LifecycleAction::Delete,
+        }
+    }
+
+    /// Returns the action, unless `action` is unspecified.
+    #[must_use]
+    pub fn from_api(action: LifecycleAction) -> Option<Action> {
+        Tier::ALL.into_iter().map(Action::Move).chain([Action::Delete]).find(|own| own.to_api() == action)
+    }
+}
+
+impl Rule {
+    /// Returns the rule in the API.
+    #[must_use]
+    pub fn to_api(&self, name: &str) -> v1::LifecycleRule {
+        v1::LifecycleRule {
+            name: name.into(),
+            action: self.action.to_api().into(),
+            from: self.from.map(Tier::to_api).unwrap_or_default().into(),
+            snapshots: self.snapshots,
+            pattern: self.pattern.clone(),
+            selector: self.selector.clone(),
+            min_age_ms: self.min_age_ms,
+            min_bytes: self.min_bytes,
+            max_accesses_per_day: self.max_accesses_per_day,
+            enabled: self.enabled,
+        }
+    }
+
+    /// Returns the rule with a `changed_ms` of 0, unless its action or its tier is unknown.
+    #[must_use]
+    pub fn from_api(rule: &v1::LifecycleRule) -> Option<Rule> {
+        Some(Rule {
+            action: Action::from_api(rule.action())?,
+            from: Tier::from_api(rule.from.try_into().ok()?),
+            snapshots: rule.snapshots,
+            pattern: rule.pattern.clone(),
+            selector: rule.selector.clone(),
+            min_age_ms: rule.min_age_ms,
+            min_bytes: rule.min_bytes,
+            max_accesses_per_day: rule.max_accesses_per_day,
+            enabled: rule.enabled,
+            changed_ms: 0,
+        })
+    }
+}
+
+impl Settings {
+    /// Returns the settings in the API.
+    #[must_use]
+    pub fn to_api(&self) -> v1::CacheConfig {
+        let Settings { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts, .. } =
+            self.clone();
+        v1::CacheConfig { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts }
+    }
+
+    /// Returns the settings with a `generation` of 0.
+    #[must_use]
+    pub fn from_api(config: v1::CacheConfig) -> Settings {
+        let v1::CacheConfig { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts } =
+            config;
+        Settings { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts, generation: 0 }
+    }
+}
+
+impl RepositoryConfig {
+    /// Splits `access` into the part that viewers may see, and the secrets.
+    #[must_use]
+    pub fn from_api(access: v1::RepositoryAccess) -> (RepositoryConfig, RepositorySecret) {
+        let v1::RepositoryAccess { url, key, ca_pem, allow_http, credentials, as_of_ms, .. } = access;
+        let endpoint = access.s3_endpoint;
+        let region = access.s3_region;
+        let v1::S3Credentials { access_key_id, secret_access_key } = credentials.unwrap_or_default();
+        (
+            RepositoryConfig {
+                url,
+                endpoint,
+                region,
+                ca_pem,
+                allow_http,
+                as_of_ms,
+                ..RepositoryConfig::default()
+            },
+            RepositorySecret { key, access_key_id, secret_access_key, proposed: None },
+        )
+    }
+}
+
+impl CatalogEntry {
+    /// Returns the backup in the API. `damaged` lists the damaged backups of its repository.
+    #[must_use]
+    pub fn to_api(&self, damaged: &[String]) -> v1::VolumeBackup {
+        v1::VolumeBackup {
+            id: self.id.clone(),
+            volume: self.volume.clone(),
+            snapshot: self.snapshot.clone(),
+            claim: self.claim.clone(),
+            cluster: self.cluster.clone(),
+            policy: self.policy.clone(),
+            taken_ms: self.taken_ms,
+            size: self.size,
+            read_bytes: self.read_bytes,
+            uploaded_bytes: self.uploaded_bytes,
+            encrypted: self.encrypted,
+            pinned: self.pinned,
+            predecessor: false,
+            lineage: self.lineage.clone(),
+            damaged: damaged.contains(&self.id),
+        }
+    }
+}
+
+impl DrillResult {
+    /// Returns the drill in the API, as if the next one were not overdue.
+    #[must_use]
+    pub fn to_api(&self) -> v1::Drill {
+        v1::Drill {
+            repository: self.repository.clone(),
+            volume: self.volume.clone(),
+            backup: self.backup.clone(),
+            command: self.command.clone(),
+            failure: self.failure.clone(),
+            finished_ms: self.finished_ms,
+            restore_ms: self.restore_ms,
+            bytes: self.bytes,
+            passed_ms: self.passed_ms,
+            overdue_since_ms: None,
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Backup policies: which volumes are backed up when, and for how long the backups are retained.
+
+use crate::backups::guard::is_in_future;
+use crate::selector::Selector;
+use crate::{claim, v1};
+use errors::Failure;
+use schedule::{Retention, Schedule};
+use serde::{Deserialize, Serialize};
+
+/// The longest name of a repository, a policy or a hook. It leaves room for them in labels and snapshot names.
+const NAME_MAX: usize = 64;
+
+/// A backup policy. The record's name is the policy's.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Policy {
+    /// The repository that receives the backups.
+    pub repository: String,
+    /// A volume's name must match one of these patterns, unless there are none. See [`matches_pattern`].
+    pub volumes: Vec<String>,
+    /// A volume's labels must match this selector.
+    pub selector: Option<String>,
+    /// Whether all volumes are snapshotted at the same instant. Those of one rewind group always are.
+    pub group: bool,
+    /// When the policy runs.
+    pub schedule: Schedule,
+    /// Which backups of each volume are retained in the repository. If no rule is set, all are.
+    pub keep: Retention,
+    /// How many of the policy's snapshots of each volume are retained in the cluster. The base of the next
+    /// incremental backup is always retained.
+    pub keep_local: u32,
+    /// The hooks that run around the snapshot.
+    pub hooks: Option<Hooks>,
+    /// The restore drills.
+    pub drills: Option<Drills>,
+    /// The limit on the bytes per second of each task. The repository's limit applies too.
+    pub bwlimit: Option<u64>,
+    /// When the policy was created, in Unix milliseconds. It first runs at the next scheduled time.
+    pub created_ms: u64,
+}
+
+/// The executables that bring an application into a consistent state for a snapshot, by their names in the hooks
+/// directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hooks {
+    /// Runs before the snapshot. If it fails, so does the backup.
+    pub freeze: Option<String>,
+    /// Runs after the snapshot, and also if the freeze or the snapshot has failed.
+    pub thaw: Option<String>,
+    /// How long each may run, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// The restore drills of a policy.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Drills {
+    /// When the newest backup of each volume is restored.
+    pub schedule: Schedule,
+    /// The name of an executable in the hooks directory that checks the restored volume.
+    pub command: Option<String>,
+    /// How long it may run, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// The latest runs of a policy. The record has the policy's name, and exists from the first run.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyStatus {
+    /// When backups were last started, in Unix milliseconds, or 0.
+    pub run_ms: u64,
+    /// When drills were last started, in Unix milliseconds, or 0.
+    pub drill_ms: u64,
+    /// The volumes that the latest run selected, without those that have since been deleted.
+    pub volumes: Vec<String>,
+    /// How many of them, counting from the end, still need a task. One Raft command holds only so many.
+    pub unsubmitted: usize,
+    /// The IDs of the volumes that any run has selected. The cluster warns if no policy selects one of them any more.
+    pub covered: std::collections::BTreeSet<u64>,
+}
+
+impl Policy {
+    /// Returns a clause that describes the first invalid setting.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if let Some(selector) = &self.selector {
+            selector.parse::<Selector>().map_err(|error| error.to_string())?;
+        }
+        let hooks = self.hooks.iter().flat_map(|hooks| [&hooks.freeze, &hooks.thaw]);
+        let mut hooks = hooks.chain(self.drills.iter().map(|drills| &drills.command)).flatten();
+        hooks
+            .find(|name| !is_valid_name(name))
+            .map_or(Ok(()), |name| Err(format!("{name:?} is not the name of a hook")))
+    }
+
+    /// Returns false for the volumes that no policy backs up: those that are held, retired or still being created.
+    #[must_use]
+    pub fn can_select(volume: &v1::VolumeSummary) -> bool {
+        volume.hold.is_none() && volume.retired_name.is_empty() && volume.creator().is_none()
+    }
+
+    /// Returns the names of the volumes that the policy selects. Held and retired volumes are never selected.
+    #[must_use]
+    pub fn selected_volumes(&self, volumes: &[v1::VolumeSummary]) -> Vec<String> {
+        let selector = self.selector.as_deref().map(str::parse::<Selector>);
+        let has_labels = |volume| {
+            selector.as_ref().is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.matches(volume)))
+        };
+        let selected = volumes.iter().filter(|volume| {
+            Policy::can_select(volume) && self.matches_name(&volume.name) && has_labels(volume)
+        });
+        selected.map(|volume| volume.name.clone()).collect()
+    }
+
+    /// Refuses to select by the labels of claims while a Kubernetes volume lacks them.
+    ///
+    /// # Errors
+    ///
+    /// Names the volumes that the policy would miss unnoticed.
+    pub fn check_claims(&self, volumes: &[v1::VolumeSummary]) -> Result<(), Failure> {
+        let selector = self.selector.as_deref().unwrap_or_default();
+        let keys = [claim::NAMESPACE, claim::NAME];
+        let missed = volumes.iter().filter(|volume| {
+            claim::is_volume_name(&volume.name)
+                && Policy::can_select(volume)
+                && self.matches_name(&volume.name)
+                && keys.iter().any(|key| selector.contains(*key) && !volume.labels.contains_key(*key))
+        });
+        let selected = self.selected_volumes(volumes);
+        let names =
+            Vec::from_iter(missed.map(|volume| volume.name.clone()).filter(|name| !selected.contains(name)));
+        let Some(first) = names.first() else { return Ok(()) };
+        Err(Failure::usage(
+            format!(
+                "the policy would miss Kubernetes volumes that lack the labels of their claims: {}",
+                proto::text::abbreviate(&names)
+            ),
+            format!(
+                "label each as kubectl get pv shows it: blockctl volume label {first} {}=NAMESPACE {}=NAME",
+                claim::NAMESPACE,
+                claim::NAME
+            ),
+        ))
+    }
+
+    /// Warns of the first policy that fails [`Policy::check_claims`], because a volume without those labels has since
+    /// appeared. Backing that volume up instead could copy one tenant's data to another's repository.
+    #[must_use]
+    pub fn claims_warning<'a>(
+        policies: impl Iterator<Item = (&'a str, &'a Policy)>,
+        volumes: impl FnOnce() -> Vec<v1::VolumeSummary>,
+    ) -> Option<v1::HealthCheck> {
+        let volumes = std::cell::LazyCell::new(volumes);
+        let is_by_claim =
+            |selector: &str| selector.contains(claim::NAMESPACE) || selector.contains(claim::NAME);
+        let (name, failure) = policies
+            .filter(|(_, policy)| policy.selector.as_deref().is_some_and(is_by_claim))
+            .find_map(|(name, policy)| Some((name, policy.check_claims(&volumes).err()?)))?;
+        let text = format!("Backup policy {name}: {}", failure.message);
+        Some(v1::HealthCheck::warning(errors::health_codes::BACKUP_UNCOVERED, text, failure.fix))
+    }
+
+    /// Returns the later of `date_ms` and the policy's creation. A date in the future is ignored, because it would
+    /// postpone the policy by the error of the clock that gave it.
+    pub(crate) fn latest(&self, date_ms: u64, now_ms: u64) -> u64 {
+        [date_ms, self.created_ms].into_iter().filter(|date| !is_in_future(*date, now_ms)).max().unwrap_or(0)
+    }
+
+    /// Returns when the next backups are due. The time is in the past if they are late.
+    #[must_use]
+    pub fn next_run_ms(&self, status: &PolicyStatus, now_ms: u64) -> Option<u64> {
+        self.schedule.next_after(self.latest(status.run_ms, now_ms))
+    }
+
+    /// Returns when the next drills are due, if the policy has any.
+    #[must_use]
+    pub fn next_drill_ms(&self, status: &PolicyStatus, now_ms: u64) -> Option<u64> {
+        self.drills.as_ref()?.schedule.next_after(self.latest(status.drill_ms, now_ms))
+    }
+
+    /// Returns whether a volume's name matches the policy's patterns. The selector must match as well.
+    #[must_use]
+    pub fn matches_name(&self, volume: &str) -> bool {
+        self.volumes.is_empty() || self.volumes.iter().any(|pattern| matches_pattern(pattern, volume))
+    }
+}
+
+/// A ready-made schedule and retention.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Preset {
+    /// Its name.
+    pub name: &'static str,
+    /// The text of its [`Schedule`].
+    pub schedule: &'static str,
+    /// The backups that it retains.
+    pub keep: Retention,
+}
+
+const NONE: Retention = Retention { last: 0, hourly: 0, daily: 0, weekly: 0, monthly: 0, yearly: 0 };
+
+/// The presets of `backup policy create`.
+pub const PRESETS: [Preset; 4] = [
+    Preset { name: "vm-30d", schedule: "daily", keep: Retention { daily: 30, ..NONE } },
+    Preset { name: "app-60d", schedule: "daily", keep: Retention { daily: 60, ..NONE } },
+    Preset { name: "db-90d", schedule: "*/30 * * * *", keep: Retention { last: 48, daily: 90, ..NONE } },
+    Preset { name: "config-1y", schedule: "weekly", keep: Retention { weekly: 53, ..NONE } },
+];
+
+/// Returns whether `name` can name a repository, a policy or a hook. Such a name is also a safe file name.
+#[must_use]
+pub fn is_valid_name(name: &str) -> bool {
+    name.len() <= NAME_MAX && proto::names::check(name).is_ok()
+}
+
+/// Returns whether all of `name` matches `pattern`, in which `*` stands for any text and `?` for any character.
+#[must_use]
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let name = name.as_bytes();
+    // `matched[i]` says whether the pattern so far matches the first `i` bytes of the name.
+    let mut matched = vec![false; name.len() + 1];
+    matched[0] = true;
+    for symbol in pattern.bytes() {
+        if symbol == b'*' {
+            (1..matched.len()).for_each(|i| matched[i] = matched[i] || matched[i - 1]);
+        } else {
+            for i in (1..matched.len()).rev() {
+                matched[i] = matched[i - 1] && (symbol == b'?' || symbol == name[i - 1]);
+            }
+            matched[0] = false;
+        }
+    }
+    matched[name.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_must_match_the_whole_name() {
+        for (pattern, name) in [("*", "a/b"), ("vm-*", "vm-"), ("*-disk-?", "vm-1-disk-0"), ("a*a*a", "aaa")]
+        {
+            assert!(matches_pattern(pattern, name), "{pattern} {name}");
+        }
+        for (pattern, name) in [("", "a"), ("vm", "vm-1"), ("m-*", "vm-1"), ("a?", "a"), ("a*a*a", "aa")] {
+            assert!(!matches_pattern(pattern, name), "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn every_preset_has_a_valid_schedule_and_expires_backups() {
+        for preset in PRESETS {
+            assert!(Schedule::parse(preset.schedule).is_ok() && !preset.keep.keeps_all(), "{}", preset.name);
+        }
+    }
+
+    #[test]
+    fn a_name_cannot_leave_the_hooks_directory() {
+        assert!(is_valid_name("pg-freeze.sh"));
+        assert!(!["", "..", "../x", "/bin/sh", "a b", "-x"].into_iter().any(is_valid_name));
+    }
+}
