@@ -5,7 +5,7 @@
 
 use crate::ids::ProposalKey;
 use crate::service::Service;
-use crate::verify::driver::stores;
+use crate::verify::stores;
 use errors::health_codes;
 use meta::{MetaState, Op, abbreviate};
 use proto::control::damage::{BadRun, DamageQuery};

@@ -1,7 +1,6 @@
 //! Measures what one drive would gain if a volume, or only its rewind history, were erased.
 
-use super::driver::bytes;
-use super::{Measurement, SpaceMeasurements};
+use super::{Measurement, SpaceMeasurements, bytes};
 use meta::MetaState;
 use proto::{DriveId, RequestId, Time, VolumeId};
 

@@ -3,11 +3,12 @@
 //! The order matters wherever a limit makes work wait. A branch has a limit on chunks that resync at a time, and a
 //! node has a limit on maintenance sessions. Work that has started is never interrupted.
 
-mod driver;
-
+use crate::ids::ProposalKey;
 use crate::planner::{DriveConditions, pages_to_check};
+use crate::service::Service;
 use meta::MetaState;
 use meta::chunks::is_healthy;
+use meta::model::Branch;
 use proto::{BranchId, ChunkIndex, Configuration, Epoch};
 use std::collections::BTreeMap;
 
@@ -72,6 +73,53 @@ impl SessionQueue {
     pub(super) fn remove(&mut self, branch: BranchId) {
         if let Some(rank) = self.ranks.remove(&branch) {
             self.waiting.remove(&(rank, branch));
+        }
+    }
+}
+
+/// A session that an administrator's request is waiting for.
+const RANK_REQUESTED: Rank = 0;
+
+impl Service {
+    /// Queues a branch for [`assign_queued`](Self::assign_queued), with the rank of its most endangered chunk.
+    pub(crate) fn queue_for_session(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        row: &Branch,
+        conditions: &DriveConditions,
+    ) {
+        let rank = match self.planner.wanted.contains_key(&branch) {
+            true => RANK_REQUESTED,
+            false => layouts_in_need(state, branch, conditions)
+                .into_keys()
+                .fold(row.class.copies.into(), Rank::min),
+        };
+        let queue = &mut self.planner.sessions;
+        queue.remove(branch);
+        queue.ranks.insert(branch, rank);
+        queue.waiting.insert((rank, branch), row.epoch);
+    }
+
+    /// Assigns nodes to the queued branches in order, until all nodes have reached their limit.
+    pub(crate) fn assign_queued(&mut self, state: &MetaState) {
+        while let Some((&(_, branch), &epoch)) = self.planner.sessions.waiting.first_key_value() {
+            // A branch that has changed is planned again, and queued again if it still needs a session.
+            let is_unchanged = |row: &&Branch| {
+                row.epoch == epoch
+                    && row.assigned.is_none()
+                    && !state.is_frozen(branch)
+                    && !self.is_in_flight(ProposalKey::Branch(branch))
+            };
+            if let Some(row) = state.branches().get(&branch).filter(is_unchanged)
+                && self.serving_session(state, branch, row).is_none()
+            {
+                self.assign(state, branch, row);
+                if !self.is_in_flight(ProposalKey::Branch(branch)) {
+                    return;
+                }
+            }
+            self.planner.sessions.remove(branch);
         }
     }
 }
