@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn every_cluster_setting_is_in_the_reference() {
         let reference = include_str!("../../../docs/reference/configuration.md");
-        for key in meta::Settings::default().all().into_iter().map(meta::Setting::key) {
+        for key in cluster::Settings::default().all().into_iter().map(cluster::Setting::key) {
             assert!(reference.contains(&format!("\n| `{key}` |")), "{key} is not documented");
         }
     }

@@ -1,6 +1,6 @@
-//! The task that owns and drives `meta`'s two state machines.
+//! The task that owns and drives `cluster`'s two state machines.
 //!
-//! `MetaState` is the replicated state, and `leader::Service` is the leader's logic. One task owns both, so
+//! `MetaState` is the replicated state, and `cluster::Service` is the leader's logic. One task owns both, so
 //! they need no locks. It applies committed entries to the state, passes requests to the service, and
 //! executes the service's effects. Other tasks reach it through a [`Driver`] handle.
 //!
@@ -14,8 +14,10 @@ use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
-use leader::{AdminRequest, Proposal, Service, ServiceEffect, ServiceEvent, Token};
-use meta::{AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Response, Table};
+use cluster::{
+    AdminRefusal, AdminRequest, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service,
+    ServiceEffect, ServiceEvent, Table, Token,
+};
 use platform::clock::raw_monotonic;
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
@@ -331,7 +333,7 @@ impl Task {
         self.event(ServiceEvent::StateChanged);
     }
 
-    fn apply(&mut self, entry: Committed) -> Result<(Reply, Vec<KeyChange>), meta::DecodeError> {
+    fn apply(&mut self, entry: Committed) -> Result<(Reply, Vec<KeyChange>), cluster::DecodeError> {
         let Some(command) = entry.command else {
             return Ok((Reply(None), self.state.skip_entry(entry.index)));
         };

@@ -1,14 +1,14 @@
 //! The metadata daemon: a Raft group that stores the cluster's nodes, drives, volumes and replica placement.
 //!
-//! All decisions are made by the state machines of the `meta` crate. This crate is their I/O layer, built on
+//! All decisions are made by the state machines of the `cluster` crate. This crate is their I/O layer, built on
 //! openraft, redb and tonic. See `docs/internals/architecture.md`.
 //!
 //! # Path of a request
 //!
 //! 1. `access` checks the client's certificate. A gRPC service in `rpc` then checks that this metad is the leader
 //!    and converts the request.
-//! 2. The task in `driver` passes it to `leader::Service`, which responds directly or proposes a command.
-//! 3. [`raft`] replicates the command. Once it is committed, the driver applies it to `meta::MetaState`, and
+//! 2. The task in `driver` passes it to `cluster::Service`, which responds directly or proposes a command.
+//! 3. [`raft`] replicates the command. Once it is committed, the driver applies it to `cluster::MetaState`, and
 //!    the changed rows are written to the database.
 //!
 //! Start reading at [`host::Host`], and then at `server::Metad::start`, which connects these parts.

@@ -2,8 +2,8 @@
 //!
 //! See `docs/internals/consistency.md#metadata-rollback`.
 
+use cluster::MetaState;
 use errors::ErrorCode;
-use meta::MetaState;
 use platform::files;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -31,7 +31,7 @@ use api::v1::cluster_service_server::ClusterServiceServer;
 use api::v1::enrollment_service_server::EnrollmentServiceServer;
 use api::v1::node_service_server::NodeServiceServer;
 use api::v1::raft_service_server::RaftServiceServer;
-use meta::MetaState;
+use cluster::MetaState;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Finds out which releases the metads run, so that the leader can raise the feature level.
 
 use crate::rpc::members::{Members, build_of};
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use proto::compat::SUPPORTED;
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ pub async fn survey(members: &Members) -> AdminRequest {
 /// Surveys the metads periodically while this one leads. Returns when the driver has stopped.
 pub async fn run(members: Members) {
     let driver = &members.driver;
-    let could_rise = |state: &meta::MetaState| {
+    let could_rise = |state: &cluster::MetaState| {
         state.header().level.is_none_or(|level| level < SUPPORTED.max && !state.settings().hold_level)
     };
     let started = Instant::now();

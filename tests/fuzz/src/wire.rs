@@ -3,7 +3,7 @@
 //! The targets fix the checksums in their input, because random input would otherwise never get past them.
 
 use crate::input::split_prefix;
-use meta::{Command, MetaState};
+use cluster::{Command, MetaState};
 use proto::Record;
 use proto::deframer::{Deframer, Message};
 use proto::frame::{

@@ -1,6 +1,6 @@
 //! A deterministic simulator that runs a whole cluster in one thread, in virtual time, from one seed.
 //!
-//! The nodes (`node::Node`) and the metadata service (`meta`) are the production state machines. The
+//! The nodes (`node::Node`) and the metadata service (`cluster`) are the production state machines. The
 //! simulator replaces their I/O layer with simulated drives, networks and Raft, sends guest and operator
 //! requests, injects faults, and checks the consistency properties throughout. The same seed always produces
 //! the same run. See `docs/internals/testing.md` for usage.

@@ -4,20 +4,17 @@ use super::gate;
 use super::roster::{Roster, stored};
 use crate::access::upstream::normalize;
 use crate::driver::Driver;
-use crate::rpc::RpcResult;
 use crate::rpc::convert::{parse_id, refused, request_id};
 use crate::rpc::leadership::{Leadership, members_in};
-use crate::rpc::{dry_run, internal};
+use crate::rpc::{RpcResult, dry_run, internal};
 use api::pki::{Authority, Certificate, Secret, Subject, Token};
 use api::v1::enrollment_service_server::EnrollmentService;
 use api::v1::{self, Certificates};
+use cluster::features::access::login::{Method, NO_KEY};
+use cluster::features::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
+use cluster::{AdminRefusal, AdminRequest, AdminResponse};
 use errors::ErrorCode;
-use leader::AdminRequest;
-use meta::access::login::{Method, NO_KEY};
-use meta::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
-use meta::{AdminRefusal, AdminResponse};
-use platform::locked;
-use platform::wall_ms;
+use platform::{locked, wall_ms};
 use proto::{ClusterId, NodeId, ProcessNumber};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -123,7 +120,7 @@ impl Issuer {
 
     pub async fn create_user(&self, request: v1::CreateUserRequest) -> Result<Certificates, Status> {
         let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
-        meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
+        cluster::core::commands::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
         let role = role.parse::<schema::roles::Rights>().map_err(Status::invalid_argument)?;
         let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);

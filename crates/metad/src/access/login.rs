@@ -60,7 +60,7 @@ fn inviter() -> Inviter {
 
 pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result<v1::Invitation, Status> {
     let v1::InviteUserRequest { name, role, reset } = request;
-    meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
+    cluster::core::commands::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
     let rights = if role.is_empty() { None } else { Some(login_rights(&role)?) };
     if rights.is_none() && !members.issuer.roster().await?.access.users().contains_key(&name) {
         let text = [&format!("User {name} not found"), "a new user needs a role", "add --role"];

@@ -4,10 +4,10 @@
 //! for the driver nor misses a revocation that its caller has seen completed.
 
 use api::pki::{Authority, Certificate, Identity, Key, Subject};
-use meta::MetaState;
-use meta::access::login::Logins;
-use meta::access::web::Web;
-use meta::access::{Access, StoredAuthority};
+use cluster::MetaState;
+use cluster::features::access::login::Logins;
+use cluster::features::access::web::Web;
+use cluster::features::access::{Access, StoredAuthority};
 use proto::{ClusterId, NodeId};
 use schema::roles::Rights;
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! The I/O side of the audit log. `docs/guides/users.md` describes the result.
 //!
-//! A change is recorded by its own Raft command, which `meta` arranges. This module handles the rest:
+//! A change is recorded by its own Raft command, which `cluster` arranges. This module handles the rest:
 //!
 //! - The `Recorder` queues the entries that have no command, such as denials, and sends them to the leader.
 //! - [`limiter`] decides which denials are worth a record.
@@ -15,7 +15,7 @@ use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use api::v1::{self, AuditRecord};
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use schema::audit::{Entry, Record};
 use std::time::Duration;
 use tonic::{Code, Response};

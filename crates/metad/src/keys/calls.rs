@@ -3,15 +3,13 @@
 use super::{check, samples, survey};
 use crate::access::refuse;
 use crate::driver::shutting_down;
-use crate::rpc::RpcResult;
-use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
+use crate::rpc::{RpcResult, dry_run};
 use api::v1;
+use cluster::features::keys::KeyOp;
+use cluster::{AdminRequest, MetaState};
 use errors::ErrorCode;
-use leader::AdminRequest;
-use meta::MetaState;
-use meta::keys::KeyOp;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{DataKeyId, WrappedKey};
 use std::collections::BTreeSet;

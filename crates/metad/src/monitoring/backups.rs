@@ -4,7 +4,7 @@ use super::Observer;
 use crate::driver::shutting_down;
 use crate::rpc::members::Members;
 use api::v1;
-use meta::MetaState;
+use cluster::MetaState;
 use platform::locked;
 use schema::backups::health::{Occupant, Warning};
 use tonic::Status;

@@ -4,8 +4,7 @@
 //! measurement of the volume's current contents decides.
 
 use crate::rpc::members::Members;
-use leader::AdminRequest;
-use meta::{AdminResponse, MetaState};
+use cluster::{AdminRequest, AdminResponse, MetaState};
 use proto::limits::{VOLUME_SIZE_MAX, VOLUME_SIZE_STEP};
 use proto::{RequestId, VolumeId};
 use std::collections::BTreeMap;
@@ -36,7 +35,7 @@ fn is_full(bytes: u64, size: u64) -> bool {
 }
 
 fn candidates(state: &MetaState, space: &super::Space) -> Vec<Candidate> {
-    let candidate = |(volume, row): (&VolumeId, &meta::Volume)| {
+    let candidate = |(volume, row): (&VolumeId, &cluster::Volume)| {
         let ceiling =
             state.growth_ceiling(*volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;
         let size = state.branches()[&row.branch].geometry.size;

@@ -6,9 +6,8 @@
 
 use super::alerts::{note, targets};
 use crate::rpc::members::Members;
-use leader::AdminRequest;
-use meta::MetaState;
-use meta::records::Commit;
+use cluster::features::backups::records::Commit;
+use cluster::{AdminRequest, MetaState};
 use platform::locked;
 use schema::alerts::{AlertTarget, Announced, Problem};
 use schema::backups::Record;

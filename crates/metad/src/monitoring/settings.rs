@@ -5,9 +5,9 @@ use crate::rpc::convert::refused;
 use crate::rpc::members::Members;
 use crate::rpc::revocation::Revoked;
 use api::v1;
-use meta::access::AccessOp;
-use meta::access::login::{LoginOp, UserChange};
-use meta::access::web::{ApiToken, WebOp};
+use cluster::features::access::AccessOp;
+use cluster::features::access::login::{LoginOp, UserChange};
+use cluster::features::access::web::{ApiToken, WebOp};
 use platform::wall_ms;
 use schema::roles::Rights;
 use tonic::Status;
@@ -48,7 +48,7 @@ pub async fn create_token(
     let op = if user.is_empty() {
         WebOp::TokenCreate { name: name.clone(), hash, rights, ttl_ms, replace }
     } else {
-        meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
+        cluster::core::commands::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
         let change = UserChange::CreateToken { name: name.clone(), hash, rights, ttl_ms, replace };
         WebOp::Login(Box::new(LoginOp::User(user, change)))
     };

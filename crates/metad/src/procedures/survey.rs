@@ -4,7 +4,7 @@ use super::orders::{self, order};
 use crate::rpc::execute::ClusterRpc;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, HostAction, HostOrder};
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use proto::NodeId;
 use proto::text::{abbreviate, count, drive_id};
 use schema::procedure::{Facts, Kind, NodeFacts, Target};

@@ -13,7 +13,7 @@
 use super::database_file::DatabaseFile;
 use super::encoding::{self, DecodeError};
 use super::types::{LogId, StoredMembership, Vote};
-use meta::{KeyChange, Row, Table};
+use cluster::{KeyChange, Row, Table};
 use platform::state_format::{REMEDY, STATE_FORMAT};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use std::ops::RangeBounds;
@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 /// Single values, under the keys below.
 const METADATA: TableDefinition<&str, &[u8]> = TableDefinition::new("marks");
-/// The replicated state. A key is the number of the `meta::Table` followed by the row's key.
+/// The replicated state. A key is the number of the `cluster::Table` followed by the row's key.
 const STATE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("state");
 
 const VOTE: &str = "vote";
@@ -422,13 +422,13 @@ mod tests {
             fixtures::unpack(&archive, dir.path());
             let db = Db::open(&dir.path().join("metad.redb")).unwrap();
             let (rows, applied) = db.load().unwrap();
-            let stored = meta::MetaState::load(rows).unwrap();
+            let stored = cluster::MetaState::load(rows).unwrap();
             assert!(stored.volume_named("v").is_some() && db.vote().unwrap().is_some());
             // A cluster begins with a Raft snapshot, and its log continues from there.
             let snapshots = crate::raft::snapshot::Snapshots::open(&dir.path().join("snapshots")).unwrap();
             let (start, rows) =
                 crate::raft::snapshot::read(&snapshots.current().unwrap().unwrap().1).unwrap();
-            let mut replayed = meta::MetaState::load(rows).unwrap();
+            let mut replayed = cluster::MetaState::load(rows).unwrap();
             assert!(replayed.volumes().is_empty());
             for entry in db
                 .log(start.last_log_id.unwrap().index + 1..=applied.last.unwrap().index, usize::MAX)
@@ -437,7 +437,7 @@ mod tests {
                 let index = crate::raft::state_machine::to_index(entry.log_id);
                 match entry.payload {
                     openraft::EntryPayload::Normal(command) => {
-                        replayed.apply(index, &meta::Command::decode(&command.0).unwrap());
+                        replayed.apply(index, &cluster::Command::decode(&command.0).unwrap());
                     }
                     _ => drop(replayed.skip_entry(index)),
                 }

@@ -16,7 +16,7 @@
 use super::database::{Applied, DatabaseError, Db, row_key, to_row};
 use super::encoding::{self, DecodeError};
 use super::types::SnapshotMeta;
-use meta::Row;
+use cluster::Row;
 use platform::state_format::STATE_FORMAT;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -327,7 +327,7 @@ impl<T: Read> Checksummed<T> {
 mod tests {
     use super::*;
     use crate::raft::database::Write as DbWrite;
-    use meta::{KeyChange, Table};
+    use cluster::{KeyChange, Table};
 
     async fn filled(dir: &Path) -> Db {
         let db = Db::open(&dir.join("db")).unwrap();

@@ -8,10 +8,10 @@ use super::snapshot::{self, SnapshotFile, Snapshots};
 use super::types::{
     EncodedCommand, Entry, LogId, Reply, SnapshotMeta, StorageError, StorageIOError, StoredMembership, Types,
 };
-use meta::{KeyChange, MetaState};
-use openraft::AnyError;
+use cluster::core::tables::LoadError;
+use cluster::{KeyChange, MetaState};
 use openraft::storage::RaftStateMachine;
-use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
+use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use proto::LogIndex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -22,7 +22,7 @@ pub struct Committed {
 }
 
 /// The result and the changed rows of each entry, or an error if a command cannot be decoded.
-pub type Outcomes = Result<Vec<(Reply, Vec<KeyChange>)>, meta::DecodeError>;
+pub type Outcomes = Result<Vec<(Reply, Vec<KeyChange>)>, cluster::DecodeError>;
 
 /// A message to the owner of the `MetaState`.
 pub enum MachineCall {
@@ -81,12 +81,12 @@ enum InstallError {
     #[error(transparent)]
     Snapshot(#[from] snapshot::SnapshotError),
     #[error(transparent)]
-    Rows(#[from] meta::rows::LoadError),
+    Rows(#[from] LoadError),
 }
 
 /// Verifies a snapshot and builds the state from it. This happens before the database is touched, so that a
 /// bad snapshot cannot replace good rows.
-fn load(file: &SnapshotFile) -> Result<(Vec<meta::Row>, Box<MetaState>), InstallError> {
+fn load(file: &SnapshotFile) -> Result<(Vec<cluster::Row>, Box<MetaState>), InstallError> {
     let (_, rows) = snapshot::read(file)?;
     let state = MetaState::load(rows.iter().cloned())?;
     Ok((rows, Box::new(state)))

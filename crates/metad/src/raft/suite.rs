@@ -5,7 +5,7 @@ use super::log_store::LogStore;
 use super::snapshot::Snapshots;
 use super::state_machine::{MachineCall, StateMachine};
 use super::types::{Reply, StorageError, Types};
-use meta::{Command, MetaState};
+use cluster::{Command, MetaState};
 use openraft::testing::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use tokio::sync::mpsc;

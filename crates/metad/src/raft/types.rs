@@ -26,7 +26,7 @@ pub type Raft = openraft::Raft<Types>;
 /// A snapshot of Raft's role, log positions and replication progress.
 pub type Metrics = openraft::RaftMetrics<MetadId, openraft::BasicNode>;
 
-/// An encoded `meta::Command`, which is opaque to Raft.
+/// An encoded `cluster::Command`, which is opaque to Raft.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncodedCommand(pub Vec<u8>);
 impl fmt::Debug for EncodedCommand {
@@ -37,7 +37,7 @@ impl fmt::Debug for EncodedCommand {
 
 /// The result of applying a log entry, or `None` for an entry without a command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Reply(pub Option<meta::Response>);
+pub struct Reply(pub Option<cluster::Response>);
 
 openraft::declare_raft_types!(
     /// openraft's type configuration for metad.

@@ -1,7 +1,7 @@
 //! The settings of the read cache, which the nodes receive in the responses to their reports.
 
 use api::v1;
-use meta::MetaState;
+use cluster::MetaState;
 use schema::tiers::cache::{Secret, Settings};
 
 /// Returns the settings in the records, or the defaults.

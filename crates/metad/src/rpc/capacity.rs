@@ -4,9 +4,8 @@ use crate::access::gate;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use api::v1;
-use leader::AdminRequest;
-use meta::catalog::{Config, Owner, Property, Resolved, property};
-use meta::{AdminRefusal, Class, MetaState};
+use cluster::features::projects::{Config, Owner, Property, Resolved, property};
+use cluster::{AdminRefusal, AdminRequest, Class, MetaState};
 use proto::DriveId;
 use proto::keys::{DataKeyId, WrappedKey};
 use std::collections::BTreeSet;
@@ -57,7 +56,9 @@ impl Target {
             copies: class.copies,
             drives,
             quota: state.project(project).and_then(|row| row.properties.get(&Property::Quota)?.number()),
-            provisioned: meta::total(state.volumes_of_project(project).map(|volume| state.size_of(volume))),
+            provisioned: cluster::total(
+                state.volumes_of_project(project).map(|volume| state.size_of(volume)),
+            ),
         })
     }
 

@@ -2,9 +2,10 @@
 
 use crate::rpc::convert::{refused, stored_keys, stored_labels};
 use api::v1;
-use leader::AdminRequest;
-use meta::catalog::{CatalogRequest, Config, Edits, Owner, Property, Value, WriteMode, property};
-use meta::{AdminRefusal, Class, ClassChange};
+use cluster::features::projects::{
+    CatalogRequest, Config, Edits, Owner, Property, Value, WriteMode, property,
+};
+use cluster::{AdminRefusal, AdminRequest, Class, ClassChange};
 use std::collections::BTreeMap;
 use tonic::Status;
 

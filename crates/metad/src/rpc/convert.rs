@@ -1,8 +1,8 @@
 //! Parses ids, and describes the replicas of a chunk.
 
 use api::v1;
+use cluster::{AdminRefusal, AdminResponse};
 use errors::Failure;
-use meta::{AdminRefusal, AdminResponse};
 use proto::{ChunkIndex, Configuration, MemberState, RequestId};
 use schema::marks;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<RequestId>, Status> {
     Ok(Some(RequestId(u128::from_be_bytes(parse_id("request", bytes)?))))
 }
 
-pub fn chunk(state: &meta::MetaState, index: ChunkIndex, c: &Configuration) -> v1::Chunk {
+pub fn chunk(state: &cluster::MetaState, index: ChunkIndex, c: &Configuration) -> v1::Chunk {
     let replica = |m: &proto::Member| v1::Replica {
         node: m.location.node.0,
         drive: state.whole_drive(m.location.drive).0,

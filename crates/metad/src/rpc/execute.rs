@@ -8,9 +8,8 @@ use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::provisioning::NbdAddresses;
 use api::v1::{self, Done};
-use leader::AdminRequest;
-use meta::keys::KeyRefusal;
-use meta::{AdminRefusal, AdminResponse};
+use cluster::features::keys::KeyRefusal;
+use cluster::{AdminRefusal, AdminRequest, AdminResponse};
 use tonic::{Response, Status};
 
 impl ClusterRpc {

@@ -16,9 +16,9 @@ use api::pki::{Authority, Credential, Key, Subject, Token};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_server::LocalService;
 use api::v1::{self, RestoreResponse};
+use cluster::features::access::EnrolledMetad;
+use cluster::{Command, MetaState, Op};
 use errors::ErrorCode;
-use meta::access::EnrolledMetad;
-use meta::{Command, MetaState, Op};
 use platform::wall_ms;
 use proto::{ClusterId, LogIndex};
 use std::sync::{Arc, OnceLock};
@@ -41,7 +41,7 @@ pub struct LocalRpc(Arc<Shared>);
 /// Validates a host name from a request, in which it may be empty.
 fn name_or_default(name: String) -> Result<String, Status> {
     let name = if name.is_empty() { platform::host_name().unwrap_or_default() } else { name };
-    meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
+    cluster::core::commands::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
     Ok(name)
 }
 
@@ -199,7 +199,7 @@ impl LocalRpc {
 impl LocalService for LocalRpc {
     async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
         let v1::InitRequest { name, host_name } = request.into_inner();
-        meta::validate::check_name(&name).map_err(|e| refused(&e))?;
+        cluster::core::commands::validate::check_name(&name).map_err(|e| refused(&e))?;
         let guard = self.require_no_cluster(ErrorCode::CLUSTER_EXISTS).await?;
         let op = Op::ClusterInit { cluster: ClusterId(random_id()?), name };
         let caller = gate::caller().map(|caller| caller.entry.caller);
@@ -240,7 +240,7 @@ impl LocalService for LocalRpc {
 
     async fn recover_from_drives(&self, request: Request<v1::RecoverRequest>) -> RpcResult<RestoreResponse> {
         let args = request.into_inner();
-        meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
+        cluster::core::commands::validate::check_name(&args.name).map_err(|e| refused(&e))?;
         let cluster = ClusterId(u128::from_be_bytes(parse_id("cluster", &args.cluster)?));
         let guard = self.require_no_cluster(ErrorCode::METAD_HAS_CLUSTER).await?;
         let state = MetaState::from_drives(cluster, &args.name, wall_ms());

@@ -15,8 +15,8 @@ use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{self, HealthCheck, MetadInfo, MetadMember, MetadRequest, MetadRole};
+use cluster::features::access::{AccessEvent, AccessOp, AccessRefusal};
 use errors::ErrorCode;
-use meta::access::{AccessEvent, AccessOp, AccessRefusal};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::{Build, SUPPORTED};
@@ -174,7 +174,7 @@ impl Members {
             } else {
                 self.transport.state_dirs.of_peer(*id)
             };
-            let check = space.and_then(|space| leader::state_dir_check(&format!("metad {id}"), space));
+            let check = space.and_then(|space| cluster::state_dir_check(&format!("metad {id}"), space));
             checks.extend(check);
         }
         checks.extend(self.keys.health());

@@ -1,6 +1,6 @@
 //! metad's gRPC services: `cluster` and `local` for operators, `node` for blockd and `raft` for other metads.
 //!
-//! The services convert between protobuf and `meta`'s types and redirect requests to the leader. Only Raft
+//! The services convert between protobuf and `cluster`'s types and redirect requests to the leader. Only Raft
 //! membership and backups are handled here, because they lie outside the replicated state.
 
 pub mod backup;

@@ -14,8 +14,7 @@ use api::v1::{
     self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
     WatchRequest,
 };
-use leader::AdminRequest;
-use meta::{AdminRefusal, AdminResponse};
+use cluster::{AdminRefusal, AdminRequest, AdminResponse};
 use proto::compat::{self, Build};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::{BranchId, ClusterId, DriveId, Epoch, MountId, NodeId, ProcessNumber};
@@ -90,7 +89,7 @@ fn is_read(request: &MetaRequest) -> bool {
 }
 
 fn register_response(
-    state: &meta::MetaState,
+    state: &cluster::MetaState,
     node: NodeId,
     cluster: ClusterId,
     metad: Vec<String>,
@@ -125,7 +124,7 @@ impl NodeRpc {
                 self.driver.read(move |state| Some(state.drives().get(&drive)?.node)).await
             }
             Claim::HolderOf(branch, epoch) => {
-                let holder = move |state: &meta::MetaState| {
+                let holder = move |state: &cluster::MetaState| {
                     Some(state.branches().get(&branch).filter(|row| row.epoch == epoch)?.session?.node)
                 };
                 self.driver.read(holder).await

@@ -5,9 +5,8 @@ use crate::rpc::RpcResult;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use api::v1;
-use leader::AdminRequest;
-use meta::MetaState;
-use meta::pools::{PoolOp, PoolRefusal, PoolRequest, Registration};
+use cluster::core::placement::pools::{PoolOp, PoolRefusal, PoolRequest, Registration};
+use cluster::{AdminRequest, MetaState};
 use proto::{DriveId, NodeId};
 use std::str::FromStr;
 use tonic::{Response, Status};
@@ -98,7 +97,7 @@ pub fn registration(node: NodeId, drive: &v1::RegisterDrive) -> AdminRequest {
         drive: DriveId(drive.drive),
         capacity: drive.capacity,
         path: drive.path.clone(),
-        pool: meta::validate::check_name(&drive.pool).is_ok().then(|| drive.pool.clone()),
+        pool: cluster::core::commands::validate::check_name(&drive.pool).is_ok().then(|| drive.pool.clone()),
         media: drive.media.parse().ok(),
     }))
 }

@@ -1,14 +1,13 @@
-//! Passes the calls about backups, standbys, tiers and the read cache to [`leader::backups`].
+//! Passes the calls about backups, standbys, tiers and the read cache to [`cluster::features::backups`].
 
 use super::convert::{refused, request_id, unexpected};
 use super::{dry_run, internal};
 use crate::driver::shutting_down;
 use crate::rpc::execute::ClusterRpc;
 use api::v1;
-use leader::AdminRequest;
-use leader::backups::{Call, Inputs, Request};
-use meta::records::RecordRefusal;
-use meta::{AdminRefusal, AdminResponse};
+use cluster::features::backups::records::RecordRefusal;
+use cluster::features::backups::{Call, Inputs, Request};
+use cluster::{AdminRefusal, AdminRequest, AdminResponse};
 use proto::RequestId;
 use schema::tiers::{Tier, TierConfig};
 use tonic::{Response, Status};
@@ -32,7 +31,7 @@ macro_rules! pass_to_leader {
             &'rpc self,
             request: Request<v1::$request>,
         ) -> std::pin::Pin<Box<dyn Future<Output = RpcResult<v1::$response>> + Send + 'call>> {
-            Box::pin(self.protect(leader::backups::Call::$call(request.into_inner())))
+            Box::pin(self.protect(cluster::features::backups::Call::$call(request.into_inner())))
         }
     };
 }

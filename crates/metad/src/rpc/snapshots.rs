@@ -1,11 +1,11 @@
-//! Converts snapshot and clone requests between protobuf and `meta`'s types.
+//! Converts snapshot and clone requests between protobuf and `cluster`'s types.
 
 use super::convert::{parse_id, request_id, stored_labels};
 use super::random_id;
 use crate::rpc::catalog::class;
 use api::v1;
-use leader::AdminRequest;
-use leader::admin::{SnapshotName, SnapshotSpec};
+use cluster::AdminRequest;
+use cluster::core::calls::admin::{SnapshotName, SnapshotSpec};
 use proto::NodeId;
 use tonic::Status;
 

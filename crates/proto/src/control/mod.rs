@@ -2,7 +2,7 @@
 //!
 //! A node sends [`MetaRequest`]s and receives [`MetaResponse`]s, and metad pushes [`WatchUpdate`]s to it. All
 //! of them travel as postcard inside gRPC (`docs/internals/protocol.md`). The commands of `blockctl` are
-//! separate and are defined in the `meta` crate.
+//! separate and are defined in the `cluster` crate.
 //!
 //! Postcard encodes by position, so these types may only grow at their ends, as [`compat`](crate::compat) describes.
 

@@ -121,7 +121,7 @@ pub const SUITES: &[Suite] = &[
         needs_root: false,
         needs: &[],
         queue: Queue::Background,
-        work: Work::Tests(&["volume::", "store::", "meta::", "repository::tests::races::"]),
+        work: Work::Tests(&["volume::", "store::", "cluster::", "repository::tests::races::"]),
     },
     Suite {
         name: "simulator",

@@ -52,7 +52,7 @@ pub fn measure(shape: Shape, print: bool) -> Result<Vec<Cost>, Failure> {
     // The second drive stays empty until the first is drained, so that each of them has all replicas in its turn.
     world
         .metad
-        .apply_directly(meta::Op::DriveRetire { drive: world.hosts[PEER_HOST].disks[1].id, retire: true });
+        .apply_directly(cluster::Op::DriveRetire { drive: world.hosts[PEER_HOST].disks[1].id, retire: true });
     world.run_until(|world| world.phase != Phase::Setup)?;
     world.phase = Phase::Measuring;
     world.attach(GUEST_HOST, false)?;

@@ -7,8 +7,8 @@ use crate::workload::driver::RequestKind;
 use crate::workload::guest::{ClientState, Volume};
 use crate::workload::layout::CHUNK_BLOCKS;
 use crate::world::{Failure, Scheduled, World};
-use leader::AdminRequest;
-use leader::admin::SnapshotName;
+use cluster::AdminRequest;
+use cluster::core::calls::admin::SnapshotName;
 use node::Event;
 use oracle::VolumeNumber;
 use proto::Span;
@@ -129,7 +129,7 @@ fn scrub(world: &mut World) -> Outcome {
     let set_period = |world: &mut World, period: Span| {
         world
             .metad
-            .apply_directly(meta::Op::SettingSet { setting: meta::Setting::Scrub(period.as_millis()) });
+            .apply_directly(cluster::Op::SettingSet { setting: cluster::Setting::Scrub(period.as_millis()) });
     };
     let period = Span::secs(20);
     set_period(world, period);
@@ -192,7 +192,7 @@ fn create(world: &mut World) -> Outcome {
         name: name.into(),
         size: world.scenario.bytes_of(&layout),
         chunk_shift: Some(CHUNK_SHIFT_MIN),
-        class: meta::Class::of_copies(3),
+        class: cluster::Class::of_copies(3),
         prefer: None,
     });
     world.run_until(|world| world.metad.ready(name))

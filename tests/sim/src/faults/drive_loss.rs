@@ -8,7 +8,7 @@ use crate::cluster::net::{HostIndex, index_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World};
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use medium::Medium;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, ReplicaLocation, Span};
 use store::format::FormatParams;

@@ -480,7 +480,7 @@ impl World {
             FaultStep::Pools => self.pool_step(),
             FaultStep::Grow { volume } => self.grow_to_region(volume),
             FaultStep::Undrain { drive } if self.metad.has_leader() => {
-                self.admin(leader::AdminRequest::DriveRetire { drive, retire: false });
+                self.admin(cluster::AdminRequest::DriveRetire { drive, retire: false });
             }
             FaultStep::Undrain { .. } => self.schedule_step(Span::millis(500), step),
         }
@@ -490,7 +490,7 @@ impl World {
     pub fn set_full_threshold(&mut self, percent: u64) {
         let key = "full_percent".into();
         let value = percent.to_string();
-        self.submit_admin(leader::AdminRequest::SettingSet { key, value });
+        self.submit_admin(cluster::AdminRequest::SettingSet { key, value });
     }
 
     /// Returns a drained drive to service. A delayed drain command may have been applied after its
@@ -500,7 +500,7 @@ impl World {
         let emptied = self.metad.state.drives().iter().find(|(id, d)| d.retired && installed(**id));
         let emptied = emptied.map(|(id, _)| *id);
         if let Some(drive) = emptied.filter(|_| self.metad.has_leader()) {
-            self.admin(leader::AdminRequest::DriveRetire { drive, retire: false });
+            self.admin(cluster::AdminRequest::DriveRetire { drive, retire: false });
         }
     }
 

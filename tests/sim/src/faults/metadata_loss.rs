@@ -9,9 +9,8 @@ use crate::cluster::net::index_of;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::World;
-use leader::AdminRequest;
-use meta::MetaState;
-use meta::recovery::CONFIG_NUMBER_GAP;
+use cluster::core::recovery::CONFIG_NUMBER_GAP;
+use cluster::{AdminRequest, MetaState};
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Member, Span};
 
 fn volumes(state: &MetaState) -> Vec<(String, BranchId)> {

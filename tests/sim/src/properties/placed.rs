@@ -3,8 +3,8 @@
 
 use crate::counts::Property;
 use crate::world::World;
-use meta::pools::FailureDomain;
-use meta::{JobKind, JobState};
+use cluster::core::placement::pools::FailureDomain;
+use cluster::{JobKind, JobState};
 use proto::{JobId, VolumeId};
 use std::collections::BTreeSet;
 

@@ -120,7 +120,7 @@ impl World {
         let kept = self.metad.state.retained(branch);
         let head = row.generation;
         let copies = usize::from(row.class.copies);
-        if row.phase != meta::Phase::Ready {
+        if row.phase != cluster::Phase::Ready {
             return Some(format!("{branch} is not ready"));
         }
         let all = (Generation::FIRST.0..=head.0).map(Generation);

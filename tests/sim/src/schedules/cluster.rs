@@ -3,11 +3,12 @@
 //! A proposal commits at once. The nodes read their duties from the metadata instead of their watch streams.
 
 use super::truth::Truth;
-use leader::admin::{SnapshotName, SnapshotSpec};
-use leader::backups::{Call, Inputs, Request};
-use leader::{AdminRequest, Service, ServiceEffect, ServiceEvent, Token};
-use meta::records::Commit;
-use meta::{AdminRefusal, AdminResponse, MetaState, Op};
+use cluster::core::calls::admin::{SnapshotName, SnapshotSpec};
+use cluster::features::backups::records::Commit;
+use cluster::features::backups::{Call, Inputs, Request};
+use cluster::{
+    AdminRefusal, AdminRequest, AdminResponse, MetaState, Op, Service, ServiceEffect, ServiceEvent, Token,
+};
 use proto::compat::{Build, SUPPORTED};
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{DriveStatus, MetaRequest, SessionKind, SessionState, SessionStatus, VolumeRef};

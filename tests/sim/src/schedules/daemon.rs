@@ -3,10 +3,9 @@
 use super::cluster::Cluster;
 use super::truth::Event;
 use crate::rng::Rng;
-use leader::AdminRequest;
-use leader::admin::SnapshotName;
-use leader::backups::Call;
-use meta::AdminResponse;
+use cluster::core::calls::admin::SnapshotName;
+use cluster::features::backups::Call;
+use cluster::{AdminRequest, AdminResponse};
 use prost::Message;
 use proto::{BranchId, VolumeId};
 use schedule::calendar::DAY;
@@ -69,7 +68,7 @@ impl Daemon {
     /// Returns false if the backup must be tried again.
     fn back_up(&mut self, cluster: &mut Cluster, id: VolumeId) -> bool {
         let volume = cluster.state.volumes().get(&id).filter(|_| cluster.state.hold(id).is_none());
-        let Some(meta::Volume { name, branch, .. }) = volume.cloned() else { return true };
+        let Some(cluster::Volume { name, branch, .. }) = volume.cloned() else { return true };
         let marks = v1::Marks {
             policy: Some(POLICY.into()),
             repository: Some(REPOSITORY.into()),

@@ -4,8 +4,8 @@
 //! but never a date, an age or a user.
 
 use crate::world::Failure;
-use meta::catalog::CatalogOp;
-use meta::{MetaState, Op, SnapshotState};
+use cluster::features::projects::CatalogOp;
+use cluster::{MetaState, Op, SnapshotState};
 use proto::{BranchId, Epoch, Generation, NodeId};
 use schedule::calendar::{HOUR, MINUTE};
 use std::collections::{BTreeMap, BTreeSet};

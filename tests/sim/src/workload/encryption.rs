@@ -7,7 +7,7 @@
 use crate::counts::{Fault, Operator};
 use crate::workload::cipher::Pad;
 use crate::world::{Phase, World};
-use meta::catalog::{Config, Property, Value};
+use cluster::features::projects::{Config, Property, Value};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{Cipher, DataKey, DataKeyId, WrappedKey};
 use std::sync::Arc;

@@ -5,9 +5,9 @@
 use crate::cluster::net::index_of;
 use crate::counts::Operator;
 use crate::world::{Phase, World};
-use leader::AdminRequest;
-use meta::catalog::{CatalogRequest, Config, Property, Value};
-use meta::command::PlaceItem;
+use cluster::AdminRequest;
+use cluster::core::commands::command::PlaceItem;
+use cluster::features::projects::{CatalogRequest, Config, Property, Value};
 use proto::BranchId;
 
 /// The value of `follow_after`. It is the shortest one, so that moves start between two faults.

@@ -5,8 +5,8 @@
 use crate::cluster::metad::HostCall;
 use crate::counts::Property;
 use crate::world::World;
-use leader::AdminRequest;
-use meta::model::SnapshotState;
+use cluster::AdminRequest;
+use cluster::core::branches::rows::SnapshotState;
 use schema::v1::{AwaitFreezeRequest, FreezeState};
 
 impl World {

@@ -5,8 +5,8 @@
 
 use crate::cluster::net::index_of;
 use crate::world::{Phase, World};
-use leader::AdminRequest;
-use meta::catalog::{CatalogRequest, Config, Property, Value};
+use cluster::AdminRequest;
+use cluster::features::projects::{CatalogRequest, Config, Property, Value};
 use proto::Span;
 use std::collections::BTreeSet;
 

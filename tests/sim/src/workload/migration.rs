@@ -10,7 +10,7 @@ use crate::cluster::net::HostIndex;
 use crate::counts::{Fault, Operator};
 use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use node::Event;
 use proto::{ExportId, Span};
 

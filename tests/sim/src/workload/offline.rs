@@ -6,7 +6,7 @@
 use crate::workload::guest::ClientState;
 use crate::workload::operator::OfflineOp;
 use crate::world::{Phase, Scheduled, World};
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use proto::Span;
 
 /// The longest time that a guest stays detached for an operation.

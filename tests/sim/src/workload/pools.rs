@@ -5,9 +5,8 @@
 use crate::counts::Operator;
 use crate::faults::FaultStep;
 use crate::world::{Phase, World};
-use leader::AdminRequest;
-use meta::pools::{DEFAULT_POOL, FailureDomain, PoolOp, PoolRequest};
-use meta::{JobKind, JobState, Op};
+use cluster::core::placement::pools::{DEFAULT_POOL, FailureDomain, PoolOp, PoolRequest};
+use cluster::{AdminRequest, JobKind, JobState, Op};
 use proto::Span;
 
 const POOLS: [&str; 2] = [DEFAULT_POOL, "second"];

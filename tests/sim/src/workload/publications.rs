@@ -12,8 +12,8 @@ use crate::cluster::net::HostIndex;
 use crate::counts::Operator;
 use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
-use leader::AdminRequest;
-use meta::provisioning::{Action, Publication};
+use cluster::AdminRequest;
+use cluster::features::publications::{Action, Publication};
 use node::{Event, ResumePoint};
 use proto::{ExportId, Span, Time};
 

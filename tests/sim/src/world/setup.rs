@@ -4,8 +4,8 @@ use crate::cluster::net::{HostIndex, node_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, START, Scheduled, World};
-use leader::AdminRequest;
-use meta::{Class, Op};
+use cluster::core::membership::settings::Setting;
+use cluster::{AdminRequest, Class, Op};
 use proto::limits::LEASE_EXPIRY_WAIT;
 use proto::{Span, Time};
 use store::FormatParams;
@@ -32,22 +32,21 @@ impl World {
         self.create_pools();
         self.choose_rebuild_pace();
         if let Some(bytes) = self.scenario.block_map {
-            self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::BlockMap(bytes) });
+            self.metad.apply_directly(Op::SettingSet { setting: cluster::Setting::BlockMap(bytes) });
         }
         if let Some(d) = self.scenario.down_out {
-            self.metad
-                .apply_directly(Op::SettingSet { setting: meta::settings::Setting::DownOut(d.as_millis()) });
+            self.metad.apply_directly(Op::SettingSet { setting: Setting::DownOut(d.as_millis()) });
         }
         if self.scenario.operator.clones > 0 {
             self.metad.apply_directly(Op::SettingSet {
-                setting: meta::Setting::Trash(self.scenario.operator.trash.as_millis()),
+                setting: cluster::Setting::Trash(self.scenario.operator.trash.as_millis()),
             });
         }
         self.metad.apply_directly(Op::SettingSet {
-            setting: meta::Setting::Scrub(self.scenario.scrub.as_millis()),
+            setting: cluster::Setting::Scrub(self.scenario.scrub.as_millis()),
         });
         // A fault lowers `full_percent`, which may not fall below `warn_percent`.
-        self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::WarnPercent(50) });
+        self.metad.apply_directly(Op::SettingSet { setting: cluster::Setting::WarnPercent(50) });
         if self.scenario.drift.iter().any(|d| *d != 0) {
             self.counts.fault(Fault::ClockDrift);
         }
@@ -58,8 +57,8 @@ impl World {
     /// Sets each pace in a quarter of the seeds. The rest keep the default.
     fn choose_rebuild_pace(&mut self) {
         let choice = proto::checksum::xxh3(self.scenario.seed, b"rebuild_pace") % 4;
-        if let Some(&pace) = meta::RebuildPace::ALL.get(choice as usize) {
-            self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::RebuildPace(pace) });
+        if let Some(&pace) = cluster::RebuildPace::ALL.get(choice as usize) {
+            self.metad.apply_directly(Op::SettingSet { setting: cluster::Setting::RebuildPace(pace) });
         }
     }
 

@@ -1,7 +1,7 @@
 //! The records that describe backups, standbys, tiers and the read cache.
 //!
 //! metad keeps them as [`Records`] in its replicated state. [`Object`] lists their kinds. The module `backups` of the
-//! crate `leader` changes the settings and starts the work, and the backup daemons store its progress and its results.
+//! crate `cluster` changes the settings and starts the work, and the backup daemons store its progress and its results.
 //!
 //! The same table stores the records of [`crate::procedure`], [`crate::alerts`] and [`crate::hardware`].
 //!

@@ -1,9 +1,8 @@
 //! Drives that lose flushed writes: the comparison after an unclean mount, and `volume verify`.
 
 use super::*;
-use leader::AdminRequest;
+use cluster::{AdminRequest, AdminResponse};
 use medium::Medium;
-use meta::AdminResponse;
 use proto::RequestId;
 use schema::v1::Health;
 

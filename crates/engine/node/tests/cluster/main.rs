@@ -29,8 +29,8 @@ mod space;
 mod stale;
 mod zeroes;
 
+use cluster::{Branch, Op};
 use harness::{CLUSTER, Cluster, HANDLE_STRIDE, Load, drive_of};
-use meta::{Branch, Op};
 use node::event::Notice;
 use node::{DriveState, Event, ExportError};
 use proto::control::{MetaRefusal, MetaRequest, WatchUpdate};

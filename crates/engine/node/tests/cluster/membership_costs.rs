@@ -1,7 +1,7 @@
 //! The cost of the loss, the return and the replacement of a node, by the size and the number of the volumes.
 
 use super::*;
-use meta::catalog::{CatalogRequest, Config, Property, Value};
+use cluster::features::projects::{CatalogRequest, Config, Property, Value};
 use proto::work::Work;
 
 /// The chunks of 24, 192 and 512 GiB at the default chunk size.
@@ -151,7 +151,7 @@ fn empty_chunks_follow_their_guest_in_batches() {
         let config = Config { properties, ..Config::default() };
         let request = CatalogRequest::Configure { name: "v".into(), change: Default::default(), config };
         let cost = cost_of(&mut cluster, |cluster| {
-            cluster.metad.admin(leader::AdminRequest::Catalog(request));
+            cluster.metad.admin(cluster::AdminRequest::Catalog(request));
             cluster
                 .wait_for(Span::secs(30), |cluster| cluster.metad.state.replicas_on(drive_of(4)) == chunks);
         });

@@ -1,10 +1,10 @@
 //! Live migration of a published volume, which moves only from its writer to the target.
 
 use super::*;
-use meta::provisioning::Action;
+use cluster::features::publications::Action;
 
 fn provision(cluster: &mut Cluster, action: Action) {
-    cluster.metad.admin(leader::AdminRequest::Provision { name: "v".into(), action });
+    cluster.metad.admin(cluster::AdminRequest::Provision { name: "v".into(), action });
 }
 
 /// Claims the volume for a new device, whose number is also its ticket and its export, and begins to open it.

@@ -1,7 +1,7 @@
 //! Restarts of a node: how long guests wait for its drive, and when they continue without it.
 
 use super::*;
-use meta::Class;
+use cluster::Class;
 
 const PAUSE_MAX: Span = Span::millis(500);
 /// The time between the end of a process and the start of the next one.

@@ -6,8 +6,8 @@ use crate::rpc::convert::{self, refused, unexpected};
 use crate::rpc::execute::{ClusterRpc, Content};
 use crate::rpc::{RpcResult, snapshots};
 use api::v1::{self, Done};
-use leader::AdminRequest;
-use meta::AdminResponse;
+use cluster::core::branches::rows::Quota;
+use cluster::{AdminRequest, AdminResponse};
 use tonic::{Response, Status};
 
 pub async fn await_freeze(rpc: &ClusterRpc, args: v1::AwaitFreezeRequest) -> RpcResult<v1::FreezeOrder> {
@@ -119,6 +119,6 @@ pub async fn attach_policy(rpc: &ClusterRpc, args: v1::AttachPolicyRequest) -> R
 
 pub async fn set_quota(rpc: &ClusterRpc, args: v1::SetQuotaRequest) -> RpcResult<Done> {
     let v1::SetQuotaRequest { name, snapshots, manual_only, request_id } = args;
-    let quota = snapshots.map(|max| meta::model::Quota { max, manual_only });
+    let quota = snapshots.map(|max| Quota { max, manual_only });
     rpc.perform(&request_id, AdminRequest::VolumeQuota { name, quota }).await
 }

@@ -22,11 +22,11 @@ use crate::rpc::watch::{self, Messages};
 use crate::rpc::{RpcResult, catalog};
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
-use leader::AdminRequest;
-use meta::access::AccessOp;
-use meta::access::web::WebOp;
-use meta::catalog::Owner;
-use meta::{AdminRefusal, AdminResponse};
+use cluster::features::access::AccessOp;
+use cluster::features::access::web::WebOp;
+use cluster::features::backups::Call;
+use cluster::features::projects::Owner;
+use cluster::{AdminRefusal, AdminRequest, AdminResponse};
 use platform::wall_ms;
 use proto::JobId;
 use tonic::{Request, Response, Status};
@@ -292,7 +292,7 @@ impl ClusterService for ClusterRpc {
         self.commit(request.into_inner()).await
     }
 
-    leader::backup_calls!(pass_to_leader);
+    cluster::backup_calls!(pass_to_leader);
 
     async fn move_to_tier(&self, request: Request<v1::MoveToTierRequest>) -> RpcResult<v1::Accepted> {
         self.change_tier(request.into_inner()).await
@@ -443,7 +443,7 @@ impl ClusterService for ClusterRpc {
         let job = JobId(args.id);
         self.leadership.confirm().await?;
         if self.driver.read(move |state| state.backups().task(job).is_some()).await.map_err(shutting_down)? {
-            return self.protect(leader::backups::Call::CancelJob(args)).await;
+            return self.protect(Call::CancelJob(args)).await;
         }
         if calls::cancel(self, args.id).await? {
             return Ok(Response::new(Done {}));

@@ -5,8 +5,8 @@ use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::revocation::Revoked;
 use api::v1::{self, Done};
-use leader::AdminRequest;
-use meta::access::AccessOp;
+use cluster::AdminRequest;
+use cluster::features::access::AccessOp;
 use proto::{DriveId, NodeId};
 use tonic::Response;
 

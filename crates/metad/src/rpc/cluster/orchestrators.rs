@@ -5,8 +5,8 @@ use crate::driver::shutting_down;
 use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
 use api::v1::{self, Done};
-use leader::AdminRequest;
-use meta::provisioning::Action;
+use cluster::AdminRequest;
+use cluster::features::publications::Action;
 use tonic::Response;
 
 pub async fn publish_volume(rpc: &ClusterRpc, args: v1::PublishVolumeRequest) -> RpcResult<Done> {

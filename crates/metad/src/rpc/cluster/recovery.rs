@@ -4,7 +4,7 @@ use super::non_empty;
 use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
 use api::v1::{self, Done};
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use proto::{BranchId, DriveId};
 use tonic::Response;
 

@@ -2,18 +2,17 @@
 
 use super::non_empty;
 use crate::driver::shutting_down;
-use crate::rpc::catalog::{chunk_shift, class, class_change};
+use crate::rpc::RpcResult;
+use crate::rpc::catalog::{self, chunk_shift, class, class_change};
 use crate::rpc::convert::{self, request_id, unexpected};
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::revocation::Revoked;
-use crate::rpc::{RpcResult, catalog};
 use api::v1::{self, Done};
+use cluster::core::calls::admin::ShrinkOptions;
+use cluster::features::access::AccessOp;
+use cluster::features::projects::CatalogRequest;
+use cluster::{AdminRequest, AdminResponse};
 use errors::{ErrorCode, Failure};
-use leader::AdminRequest;
-use leader::admin::ShrinkOptions;
-use meta::AdminResponse;
-use meta::access::AccessOp;
-use meta::catalog::CatalogRequest;
 use proto::{BranchId, ChunkIndex, NodeId, VolumeId};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};

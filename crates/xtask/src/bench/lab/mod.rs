@@ -200,9 +200,10 @@ impl<'a> Lab<'a> {
     }
 }
 
-/// Runs the example `scale` of the crate `meta`. Each size gets its own process, so that its memory can be measured.
+/// Runs the example `scale` of the crate `cluster`. Each size gets its own process, so that its memory can be measured.
 fn simulation(argument: &str) -> Result<Sample> {
-    let output = binaries::cargo("run --quiet --release -p meta --example scale --").arg(argument).run()?;
+    let output =
+        binaries::cargo("run --quiet --release -p cluster --example scale --").arg(argument).run()?;
     let parse = |pair: &str| {
         let (name, value) = pair.split_once('=')?;
         Some((name.to_owned(), value.parse().ok()?))

@@ -7,9 +7,9 @@ use crate::counts::{Fault, Operator};
 use crate::faults::FaultStep;
 use crate::world::describe::Headline;
 use crate::world::{Scheduled, World};
-use leader::service::{Service, ServiceEffect, ServiceEvent};
-use leader::{Proposal, Token};
-use meta::{Command, MetaState, Op, Response};
+use cluster::core::recovery::CONFIG_NUMBER_GAP;
+use cluster::service::{Service, ServiceEffect, ServiceEvent};
+use cluster::{Command, MetaState, Op, Proposal, Response, Token};
 use node::Event;
 use prost::Message;
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
@@ -241,14 +241,14 @@ impl World {
             self.check_flatten(branch);
         }
         self.note_outcome(&command.op, &outcome);
-        let changed = |tables: &[meta::Table]| outcome.changes.iter().any(|c| tables.contains(&c.table));
-        if changed(&[meta::Table::Snapshots, meta::Table::Branches]) {
+        let changed = |tables: &[cluster::Table]| outcome.changes.iter().any(|c| tables.contains(&c.table));
+        if changed(&[cluster::Table::Snapshots, cluster::Table::Branches]) {
             self.snapshots_changed();
         }
-        if changed(&[meta::Table::Volumes, meta::Table::Trash]) {
+        if changed(&[cluster::Table::Volumes, cluster::Table::Trash]) {
             self.volumes_changed();
         }
-        if changed(&[meta::Table::Chunks, meta::Table::Volumes]) {
+        if changed(&[cluster::Table::Chunks, cluster::Table::Volumes]) {
             self.configurations_changed();
         }
         if term == self.metad.term
@@ -260,7 +260,7 @@ impl World {
     }
 
     /// Applies the command with the newest log index.
-    fn apply(&mut self, command: &Command, duplicate: bool) -> meta::Outcome {
+    fn apply(&mut self, command: &Command, duplicate: bool) -> cluster::Outcome {
         let index = self.metad.index;
         let (outcome, work) = Work::measure(|| self.metad.state.apply(index, command));
         self.trace.step(self.now, 8, index.0, || {
@@ -272,7 +272,7 @@ impl World {
     }
 
     /// Counts the operator's commands that took effect, and checks a finished move.
-    fn note_outcome(&mut self, op: &Op, outcome: &meta::Outcome) {
+    fn note_outcome(&mut self, op: &Op, outcome: &cluster::Outcome) {
         match op {
             _ if outcome.changes.is_empty() => {}
             Op::TrashEvict { .. } if outcome.response == Response::Internal(true) => {
@@ -291,7 +291,7 @@ impl World {
             Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {
                 self.check_placed(*job)
             }
-            Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == meta::Table::Branches) => {
+            Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == cluster::Table::Branches) => {
                 self.counts.operator(Operator::CopiesChanged);
             }
             Op::Shrunk { written: None, .. } => self.counts.operator(Operator::Shrunk),
@@ -311,7 +311,7 @@ impl World {
                 }
                 // Adopting a volume after a restore promotes no replica, and must not drop the last undamaged
                 // one. Configuration 0 is exempt because its replicas do not exist yet.
-                let adopted = old.filter(|o| c.number.0 >= o.number.0 + meta::recovery::CONFIG_NUMBER_GAP);
+                let adopted = old.filter(|o| c.number.0 >= o.number.0 + CONFIG_NUMBER_GAP);
                 if let Some(old) = adopted {
                     self.mark_overtaken_members(v, branch, chunk, old);
                 }
@@ -473,7 +473,7 @@ impl World {
             Fault::DriveDrained => {
                 let drives = metad.drives_of(node_of(host));
                 let drive = metad.rng.pick(&drives);
-                self.admin(leader::AdminRequest::DriveRetire { drive, retire: true });
+                self.admin(cluster::AdminRequest::DriveRetire { drive, retire: true });
                 self.schedule_step(Span(duration.0 * 2), FaultStep::Undrain { drive });
             }
             // These faults are counted when they take effect.
@@ -536,7 +536,7 @@ impl World {
     }
 
     /// Submits an admin request with a fresh request ID.
-    pub fn admin(&mut self, request: leader::AdminRequest) {
+    pub fn admin(&mut self, request: cluster::AdminRequest) {
         self.metad.next_token += 1;
         let token = Token(self.metad.next_token);
         let id = Some(RequestId(u128::from(self.metad.rng.next()) << 64 | u128::from(self.metad.rng.next())));
@@ -544,7 +544,7 @@ impl World {
     }
 
     /// Submits a request of a Kubernetes host, if there is a leader. Repetitions of a claim have the same request ID.
-    pub fn call_from_host(&mut self, call: HostCall, request: leader::AdminRequest) {
+    pub fn call_from_host(&mut self, call: HostCall, request: cluster::AdminRequest) {
         if !self.metad.leader {
             return;
         }
@@ -562,18 +562,18 @@ impl World {
         let force = Some("its guest starts there".into());
         // Register the token first, because the response may be immediate.
         self.metad.forced_starts.insert(Token(self.metad.next_token + 1), (volume, host));
-        self.admin(leader::AdminRequest::VolumeMigrate { name, to, force });
+        self.admin(cluster::AdminRequest::VolumeMigrate { name, to, force });
     }
 
     fn handle_admin_response(
         &mut self,
         token: Token,
-        response: Option<Result<meta::AdminResponse, meta::AdminRefusal>>,
+        response: Option<Result<cluster::AdminResponse, cluster::AdminRefusal>>,
     ) {
         self.trace.note(self.now, || format!("operator <- {response:?}"));
         match (self.metad.host_calls.remove(&token), &response) {
             (Some(HostCall::Claim { ticket }), Some(_)) => self.claim_answered(ticket),
-            (Some(HostCall::AwaitFreeze { volume }), Some(Ok(meta::AdminResponse::Encoded(bytes)))) => {
+            (Some(HostCall::AwaitFreeze { volume }), Some(Ok(cluster::AdminResponse::Encoded(bytes)))) => {
                 let order =
                     schema::v1::FreezeOrder::decode(bytes.as_slice()).expect("the leader sends an order");
                 self.volumes[volume].freezer.order = order.round;
@@ -605,14 +605,14 @@ fn session_is_over(state: &MetaState, op: &Op) -> bool {
 }
 
 /// Returns whether a change to `table` by a repeated command violates ABA.
-fn is_aba_sensitive(table: meta::Table) -> bool {
+fn is_aba_sensitive(table: cluster::Table) -> bool {
     matches!(
         table,
-        meta::Table::Drives
-            | meta::Table::Volumes
-            | meta::Table::Branches
-            | meta::Table::Chunks
-            | meta::Table::Snapshots
-            | meta::Table::Trash
+        cluster::Table::Drives
+            | cluster::Table::Volumes
+            | cluster::Table::Branches
+            | cluster::Table::Chunks
+            | cluster::Table::Snapshots
+            | cluster::Table::Trash
     )
 }

@@ -1,6 +1,6 @@
 //! The simulated metadata service.
 //!
-//! The replicated state machine and the leader's logic are the production code from `meta`. Raft is replaced
+//! The replicated state machine and the leader's logic are the production code from `cluster`. Raft is replaced
 //! by a single agreed log with commit delays and a leader that comes and goes. This module also injects the
 //! control plane's faults: partitions, lost responses, and duplicated or delayed commands.
 
@@ -9,9 +9,8 @@ mod driver;
 use crate::cluster::net::HostIndex;
 use crate::rng::Rng;
 use crate::scenario::Scenario;
-use leader::service::Service;
-use leader::{Proposal, Token};
-use meta::{Command, MetaState, Op, Response};
+use cluster::service::Service;
+use cluster::{Command, MetaState, Op, Proposal, Response, Token};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ChunkIndex, ClusterId, Configuration, Epoch, LogIndex, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -251,7 +250,7 @@ impl Metad {
     /// Returns whether a volume's replicas have been created.
     pub fn ready(&self, volume: &str) -> bool {
         let phase = self.branch(volume).and_then(|b| self.state.branches().get(&b)).map(|b| b.phase);
-        phase == Some(meta::Phase::Ready)
+        phase == Some(cluster::Phase::Ready)
     }
     /// Checks the state's internal invariants. They are expensive, so only every eighth call does so.
     pub fn check(&mut self) {

@@ -6,9 +6,8 @@ use crate::rng::Rng;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use crate::workload::operator::{Snapshot, SnapshotRow};
 use crate::world::{Phase, Scheduled, World};
-use leader::AdminRequest;
-use leader::admin::{ShrinkOptions, SnapshotName, SnapshotSpec};
-use meta::ClassChange;
+use cluster::core::calls::admin::{ShrinkOptions, SnapshotName, SnapshotSpec};
+use cluster::{AdminRequest, ClassChange};
 use oracle::{Entry, SnapshotNumber};
 use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT};
 use proto::{BranchId, Generation, Span};
@@ -35,14 +34,14 @@ impl World {
 
     /// Returns metad's snapshots of the guests' volumes, as far as the checks know them.
     pub fn snapshot_rows(&self) -> Vec<SnapshotRow> {
-        let row = |((branch, generation), s): (&(BranchId, Generation), &meta::Snapshot)| {
+        let row = |((branch, generation), s): (&(BranchId, Generation), &cluster::Snapshot)| {
             Some(SnapshotRow {
                 volume: self.volume_of_branch(*branch)?,
                 // Points of one minute have the same name even if they are from different instants.
                 name: if s.rewind.is_some() { format!("~{}", s.id) } else { s.name.clone() },
                 branch: *branch,
                 generation: *generation,
-                sealed: s.state == meta::SnapshotState::Sealed,
+                sealed: s.state == cluster::SnapshotState::Sealed,
                 hidden: s.hidden,
             })
         };

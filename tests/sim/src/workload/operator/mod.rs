@@ -7,7 +7,7 @@
 
 mod actions;
 
-use leader::AdminRequest;
+use cluster::AdminRequest;
 use oracle::SnapshotNumber;
 use proto::{BranchId, Generation, Time};
 use std::collections::BTreeMap;

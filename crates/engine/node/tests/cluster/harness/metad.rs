@@ -1,12 +1,13 @@
-//! Runs the real `meta` state machine and leader service in place of a metad cluster.
+//! Runs the real `cluster` state machine and leader service in place of a metad cluster.
 //!
 //! There is no Raft: every proposal commits immediately. This module adds only fault injection, a log of the
 //! messages for tests to inspect, and shortcuts for admin commands with a fixed placement.
 
 use super::{CLUSTER, DRIVE_SIZE, drive_of};
-use leader::{Service, ServiceEffect, ServiceEvent, Token};
-use meta::command::{Plan, SnapshotItem};
-use meta::{Branch, Class, Command, MetaState, Op, Phase, Response};
+use cluster::core::commands::command::{Plan, SnapshotItem};
+use cluster::{
+    Branch, Class, Command, MetaState, Op, Phase, Response, Service, ServiceEffect, ServiceEvent, Token,
+};
 use proto::control::health::Stall;
 use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{
@@ -30,7 +31,7 @@ pub struct Metad {
     /// Watch updates that the cluster has yet to deliver.
     pub(super) outgoing: Vec<(NodeId, WatchUpdate)>,
     /// The response to the latest administrative request.
-    admin_response: Option<meta::AdminResponse>,
+    admin_response: Option<cluster::AdminResponse>,
     /// Every request except heartbeats, with its sender and metad's response.
     pub log: Vec<(NodeId, MetaRequest, MetaResponse)>,
     /// The stalls in each node's latest heartbeat.
@@ -148,7 +149,7 @@ impl Metad {
     }
 
     /// Sends an administrative request to the leader, and panics if it is refused.
-    pub fn admin(&mut self, request: leader::AdminRequest) -> meta::AdminResponse {
+    pub fn admin(&mut self, request: cluster::AdminRequest) -> cluster::AdminResponse {
         self.handle(ServiceEvent::Admin { token: Token(0), id: None, request });
         self.admin_response.take().unwrap()
     }

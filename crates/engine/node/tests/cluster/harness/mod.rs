@@ -9,7 +9,7 @@ mod process;
 
 pub use load::Load;
 
-use leader::ServiceEvent;
+use cluster::ServiceEvent;
 use medium::Medium;
 use metad::Metad;
 use node::event::{DriveParams, Notice};

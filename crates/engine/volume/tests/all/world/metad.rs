@@ -1,7 +1,7 @@
 //! A scripted model of metad for one branch. It holds the epoch, the chunk configurations, the views and the
 //! job, and ignores changes that come from an old epoch or configuration.
 //!
-//! The tests use a model, not the `meta` crate, because they need direct control. They write its fields to
+//! The tests use a model, not the `cluster` crate, because they need direct control. They write its fields to
 //! produce a given placement, job or set of down drives, and they decide when each response arrives. The real
 //! metad reaches such states only through its planner and its timers. The simulator tests sessions against
 //! the real one.

@@ -1,0 +1,306 @@
+//! Creating snapshots by sealing a generation.
+//!
+//! A snapshot request increments the branch's head generation at once. The snapshot becomes sealed when the
+//! session reports that all writes to older generations are drained and flushed. If that takes too long, the
+//! leader aborts the seal. The snapshots of a group are all sealed by one command, or all aborted.
+//!
+//! The head never decreases, and an aborted seal is never confirmed (`docs/decisions/0011-aborted-seals.md`).
+//! A session can therefore act on any seal notification, however late it arrives, and every command here is
+//! idempotent.
+
+use crate::core::branches::rows::{
+    Phase, PolicyId, PolicyOrigin, RewindPoint, Seal, Snapshot, SnapshotState,
+};
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::command::SnapshotItem;
+use crate::core::commands::validate::{check_labels, check_name};
+use crate::core::tables::Key;
+use crate::core::tables::changelog::Change;
+use crate::features::snapshots::commands::check_protection;
+use crate::state::MetaState;
+use proto::control::{MetaRefusal, MetaResponse};
+use proto::{BranchId, Epoch, Generation};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of snapshots of one volume.
+pub const SNAPSHOTS_MAX: usize = 10_000;
+/// The reason why a snapshot is created.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SnapshotOwner {
+    Operator,
+    /// A hidden snapshot for a clone. Its name is one that administrators cannot use.
+    ForkPoint,
+    /// The run of a policy that is attached to all of the volumes.
+    Policy {
+        policy: PolicyId,
+        slot_ms: u64,
+    },
+    /// The rewind point of the minute that starts at this time.
+    History(u64),
+}
+
+/// The maximum number of volumes in a snapshot group.
+pub const GROUP_MAX: usize = 256;
+
+impl MetaState {
+    pub(crate) fn apply_snapshot_create(
+        &mut self,
+        at: u64,
+        items: &[SnapshotItem],
+        labels: &BTreeMap<String, String>,
+        protect_until_ms: u64,
+    ) -> Result<AdminResponse, AdminRefusal> {
+        check_labels(labels)?;
+        check_protection(at, protect_until_ms)?;
+        for item in items {
+            check_name(&item.name)?;
+            self.check_snapshot_bound(item.volume, labels)?;
+        }
+        self.begin_seal(at, items, labels, protect_until_ms, SnapshotOwner::Operator)
+    }
+
+    /// Starts sealing the given volumes. If all of them are cleanly detached, the seal completes immediately.
+    pub(crate) fn begin_seal(
+        &mut self,
+        at: u64,
+        items: &[SnapshotItem],
+        labels: &BTreeMap<String, String>,
+        protect_until_ms: u64,
+        owner: SnapshotOwner,
+    ) -> Result<AdminResponse, AdminRefusal> {
+        let branches: BTreeSet<BranchId> = items.iter().map(|i| i.branch).collect();
+        let minute_ms = if let SnapshotOwner::History(minute_ms) = owner { Some(minute_ms) } else { None };
+        let hidden = owner == SnapshotOwner::ForkPoint || minute_ms.is_some();
+        if items.is_empty() || items.len() > GROUP_MAX || branches.len() != items.len() {
+            return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
+        }
+        // Validate every item first, so that a refusal changes nothing.
+        for item in items {
+            self.check_item(item)?;
+            if !labels.contains_key(schema::marks::PURPOSE) {
+                self.check_not_held(item.volume)?;
+            }
+        }
+        let group = (items.len() > 1).then_some(self.header.applied);
+        let protect_until_uptime_ms = self.protection_uptime(at, protect_until_ms);
+        let started = items.iter().map(|item| {
+            let row = self.branches.get_mut(&item.branch).expect("checked above");
+            let generation = row.generation;
+            row.generation = Generation(generation.0 + 1);
+            let drained = row.clean && row.session.is_none();
+            row.sealing = Some(Seal { generation, group, drained: drained && group.is_some() });
+            let snapshot = Snapshot {
+                volume: item.volume,
+                name: item.name.clone(),
+                id: item.id,
+                size: row.geometry.size,
+                state: SnapshotState::Sealing,
+                group,
+                labels: labels.clone(),
+                protect_until_ms,
+                protect_until_uptime_ms,
+                created_ms: at,
+                hidden,
+                policy: match owner {
+                    SnapshotOwner::Policy { policy, slot_ms } => {
+                        let binding = self.policy_bindings[&(item.volume, policy)].attached;
+                        Some(PolicyOrigin { policy, binding, slot_ms })
+                    }
+                    _ => None,
+                },
+                sealed_in: Epoch::default(),
+                rewind: minute_ms.map(|first_ms| RewindPoint {
+                    first_ms,
+                    last_ms: first_ms,
+                    uptime_ms: 0,
+                    detached_in: drained.then_some(row.epoch),
+                }),
+            };
+            self.index.add_snapshot((item.branch, generation), &snapshot);
+            self.snapshots.insert((item.branch, generation), snapshot);
+            self.index.sealing.insert(item.branch);
+            self.mark_dirty(Key::Snapshot(item.branch, generation));
+            self.views_changed(item.branch);
+            (item.branch, generation, drained)
+        });
+        let started: Vec<(BranchId, Generation, bool)> = started.collect();
+        if started.iter().all(|(.., drained)| *drained) {
+            self.finish_seal(at, &branches);
+        }
+        let keys = started.into_iter().map(|(b, g, _)| (b, g)).collect();
+        Ok(AdminResponse::SnapshotsStarted { keys })
+    }
+
+    /// Checks that the volume can start a seal for this snapshot now.
+    pub fn check_item(&self, item: &SnapshotItem) -> Result<(), AdminRefusal> {
+        let volume = self.live_volume(item.volume)?;
+        let name = || volume.name.clone();
+        if volume.branch != item.branch {
+            return Err(AdminRefusal::Changed { name: name() });
+        }
+        let full = format!("{}@{}", volume.name, item.name);
+        if self.index.snapshots.contains_key(&(item.volume, item.name.clone())) {
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name: full });
+        }
+        let row = &self.branches[&item.branch];
+        if row.phase == Phase::Creating {
+            return Err(AdminRefusal::NotReady { name: name() });
+        }
+        if row.sealing.is_some() {
+            return Err(AdminRefusal::SealBusy { name: name() });
+        }
+        self.check_not_shrinking(item.branch)?;
+        self.check_not_frozen(item.branch)?;
+        let many = self.snapshot_count(item.volume) >= SNAPSHOTS_MAX;
+        if many || row.generation.0 == u32::MAX {
+            return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
+        }
+        Ok(())
+    }
+
+    /// Handles a session's report that a generation is drained and flushed. The response is the branch's
+    /// current views, whether or not the report was accepted.
+    pub(crate) fn apply_sealed(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        generation: Generation,
+    ) -> MetaResponse {
+        let Some(row) = self.branches.get(&branch) else {
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
+        };
+        let current = row.epoch == epoch && row.session.is_some();
+        if current && row.sealing.is_some_and(|s| s.generation == generation) {
+            self.drained(at, branch);
+        }
+        self.current_views(branch)
+    }
+
+    /// Handles a session's report that it has drained and flushed a generation whose seal was aborted.
+    pub(crate) fn apply_aborted_seal_flushed(
+        &mut self,
+        branch: BranchId,
+        epoch: Epoch,
+        generation: Generation,
+    ) -> MetaResponse {
+        let row = self.branches.get_mut(&branch).filter(|b| b.epoch == epoch && b.session.is_some());
+        if let Some(row) = row.filter(|b| b.is_left_unsealed(generation)) {
+            row.unsealed = Generation(generation.0 + 1);
+            if row.unsealed == row.generation {
+                self.index.unclosed.remove(&branch);
+            }
+            self.queue_retention_lists(branch);
+            self.views_changed(branch);
+        }
+        self.current_views(branch)
+    }
+
+    /// Handles a clean detach, which implies that all generations below the head are drained and flushed.
+    pub(crate) fn on_clean_close(&mut self, at: u64, branch: BranchId) {
+        let row = &self.branches[&branch];
+        if row.sealing.is_some() {
+            self.drained(at, branch);
+        } else if row.unsealed < row.generation {
+            self.branches.get_mut(&branch).expect("looked up above").unsealed = row.generation;
+            self.index.unclosed.remove(&branch);
+            self.queue_retention_lists(branch);
+            self.views_changed(branch);
+        }
+    }
+
+    /// Records that the generation being sealed is durable on all required drives. Completes the seal, unless
+    /// other members of its group are outstanding.
+    fn drained(&mut self, at: u64, branch: BranchId) {
+        let row = self.branches.get_mut(&branch).expect("looked up by the caller");
+        let Some(seal) = row.sealing.as_mut().filter(|s| !s.drained) else { return };
+        if seal.group.is_none() {
+            return self.finish_seal(at, &BTreeSet::from([branch]));
+        }
+        seal.drained = true;
+        let group = seal.group;
+        self.mark_dirty(Key::Branch(branch));
+        let all = self.seal_group(branch, group);
+        let is_drained = |b: &BranchId| self.branches[b].sealing.is_some_and(|s| s.drained);
+        if all.iter().all(is_drained) {
+            self.finish_seal(at, &all);
+        }
+    }
+
+    /// Returns the branch and all others in the same snapshot group.
+    fn seal_group(&self, branch: BranchId, group: Option<proto::LogIndex>) -> BTreeSet<BranchId> {
+        let same =
+            |b: &&BranchId| group.is_some() && self.branches[*b].sealing.is_some_and(|s| s.group == group);
+        self.index.sealing.iter().filter(same).chain([&branch]).copied().collect()
+    }
+
+    /// Marks the snapshots as sealed, and applies the retention rules of the policies that created them.
+    pub(crate) fn finish_seal(&mut self, at: u64, branches: &BTreeSet<BranchId>) {
+        let mut names = Vec::new();
+        let mut origin = Vec::new();
+        for branch in branches {
+            let row = self.branches.get_mut(branch).expect("the caller looked it up");
+            let seal = row.sealing.take().expect("the branch has a seal in progress");
+            row.unsealed = row.generation;
+            // An attached guest keeps writing in the same epoch, so the epoch cannot prove that the snapshot
+            // equals the volume.
+            let sealed_in = if row.guest().is_some() { Epoch::default() } else { row.epoch };
+            let key = (*branch, seal.generation);
+            let snapshot = self.snapshots.get_mut(&key).expect("a seal has a snapshot");
+            snapshot.state = SnapshotState::Sealed;
+            snapshot.sealed_in = sealed_in;
+            self.index.sealing.remove(branch);
+            self.mark_dirty(Key::Snapshot(key.0, key.1));
+            self.queue_retention_lists(*branch);
+            self.views_changed(*branch);
+            let s = &self.snapshots[&key];
+            origin.extend(s.policy.map(|origin| (s.volume, origin)));
+            if !s.hidden {
+                names.push(self.snapshot_name(key.0, key.1));
+            }
+            self.on_point_sealed(key);
+        }
+        if !names.is_empty() {
+            self.log_event(at, EventKind::SnapshotSealed { names });
+        }
+        for (volume, origin) in origin {
+            self.on_run_sealed(at, volume, origin);
+        }
+    }
+
+    /// Aborts the seal and its group, unless it has completed. `unsealed` is not advanced, because a session
+    /// that never learned of the seal still writes the older generation.
+    pub(crate) fn apply_seal_abort(&mut self, at: u64, branch: BranchId, generation: Generation) -> bool {
+        let seal = self.branches.get(&branch).and_then(|b| b.sealing);
+        let Some(seal) = seal.filter(|s| s.generation == generation) else { return false };
+        let mut names = Vec::new();
+        for branch in self.seal_group(branch, seal.group) {
+            let row = self.branches.get_mut(&branch).expect("indexed as being sealed");
+            let seal = row.sealing.take().expect("indexed as being sealed");
+            self.index.sealing.remove(&branch);
+            let s = &self.snapshots[&(branch, seal.generation)];
+            let run = s.policy.map(|origin| (s.volume, origin));
+            if !s.hidden {
+                names.push(self.snapshot_name(branch, seal.generation));
+            }
+            if let Some((volume, origin)) = run {
+                self.on_run_aborted(volume, origin);
+            }
+            self.remove_snapshot(branch, seal.generation);
+            self.views_changed(branch);
+        }
+        if !names.is_empty() {
+            self.log_event(at, EventKind::SealAborted { names });
+        }
+        true
+    }
+
+    /// Records that the branch's generations changed, so that its session and the planner are notified.
+    pub(crate) fn views_changed(&mut self, branch: BranchId) {
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Views(branch));
+        self.record_change(Change::Branch(branch));
+    }
+}

@@ -1,0 +1,162 @@
+//! Summarizes the redundancy of a branch, taking into account which drives are down.
+//!
+//! A survey decodes no chunk, because it uses the index of layouts.
+
+use crate::core::branches::layouts::count_replicas;
+use crate::core::branches::rows::Branch;
+use crate::state::MetaState;
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, Member, MemberState};
+use std::collections::BTreeMap;
+
+/// The reason why a replica is not a healthy copy.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Fault {
+    /// The replica is in-sync but its drive is down. Nothing has been written since the drive went down.
+    Down,
+    /// The replica has missed writes.
+    Stale,
+    /// The replica is being replaced.
+    Leaving,
+    /// The chunk has fewer members than copies. Recorded under drive ID 0.
+    Missing,
+}
+
+/// Chunk counts of one branch. A *usable* replica is in-sync and on a drive that is up.
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// Chunks with fewer usable replicas than the desired number of copies.
+    pub degraded: u32,
+    /// Chunks with fewer than `min_in_sync` usable replicas, which cannot be written.
+    pub below_min: u32,
+    /// Chunks that should have several copies, but are written on the only usable one.
+    pub single: u32,
+    /// Chunks with no usable replica, which cannot be read.
+    pub unavailable: u32,
+    /// Chunks that would become unreadable or unwritable if one more node failed.
+    pub fragile: u32,
+    /// The lowest number of usable replicas of any chunk.
+    pub min_usable: u8,
+    /// The number of affected chunks by drive and fault.
+    pub faults: BTreeMap<(DriveId, Fault), u32>,
+}
+
+impl Survey {
+    fn new(row: &Branch) -> Survey {
+        Survey { min_usable: row.class.copies, ..Survey::default() }
+    }
+
+    /// Counts `chunks` chunks that have `good` usable replicas each.
+    fn count(&mut self, row: &Branch, good: u8, chunks: u32) {
+        let copies = row.class.copies;
+        let min = row.min_in_force;
+        // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
+        // least one.
+        let need = min.min(copies.saturating_sub(1)).max(1);
+        let count_if = |condition: bool| if condition { chunks } else { 0 };
+        self.degraded += count_if(good < copies);
+        self.below_min += count_if(good < min);
+        self.single += count_if(good == 1 && min == 1 && copies > 1);
+        self.unavailable += count_if(good == 0);
+        self.fragile += count_if(good.saturating_sub(1) < need && copies > 1);
+        self.min_usable = self.min_usable.min(good);
+    }
+}
+
+impl MetaState {
+    /// Summarizes the health of the branch's chunks.
+    pub fn survey(&self, branch: BranchId) -> Survey {
+        let (Some(row), Some(chunks)) = (self.branches.get(&branch), self.chunks.get(&branch)) else {
+            return Survey::default();
+        };
+        let mut survey = Survey::new(row);
+        if row.class.copies == 1 {
+            survey.fragile = chunks.count();
+        }
+        for (layout, count) in self.index.layouts.of(branch) {
+            let config = layout.example();
+            if config.number.0 > 0 {
+                self.note_faults(&mut survey, &config, row.class.copies, count);
+                survey.count(row, self.usable_copies(&config), count);
+            }
+        }
+        survey
+    }
+
+    /// Surveys every branch that has an unhealthy or a degraded chunk. The results lack the `faults`, and do not count
+    /// the chunks of a branch with one copy as fragile.
+    pub fn survey_all(&self) -> Vec<(BranchId, &Branch, Survey)> {
+        let mut counts = Vec::from_iter(self.index.unhealthy.iter().map(|branch| (*branch, u8::MAX, 0)));
+        for (layout, branches) in self.index.layouts.iter() {
+            let config = layout.example();
+            let good = self.usable_copies(&config);
+            if config.number.0 > 0 && good < layout.copies {
+                counts.extend(branches.iter().map(|(branch, chunks)| (*branch, good, *chunks)));
+            }
+        }
+        counts.sort_by_key(|(branch, ..)| *branch);
+        let mut rows = self.branches.iter();
+        let survey = |counts: &[(BranchId, u8, u32)]| {
+            let (&branch, row) = rows.find(|(id, _)| **id == counts[0].0).expect("both are in order");
+            let mut survey = Survey::new(row);
+            counts.iter().for_each(|(_, good, chunks)| survey.count(row, *good, *chunks));
+            (branch, row, survey)
+        };
+        counts.chunk_by(|a, b| a.0 == b.0).map(survey).collect()
+    }
+
+    /// Checks that the survey of the cluster agrees with a count of all chunks.
+    pub(crate) fn check_surveys(&self) {
+        let counts = |s: &Survey| (s.degraded, s.below_min, s.single, s.unavailable, s.min_usable);
+        let all = BTreeMap::from_iter(self.survey_all().into_iter().map(|(id, _, s)| (id, counts(&s))));
+        for (id, row) in &self.branches {
+            let indexed = all.get(id).copied().unwrap_or_else(|| counts(&Survey::new(row)));
+            let mut counted = Survey::new(row);
+            for (_, config) in self.chunks[id].iter().filter(|(_, config)| config.number.0 > 0) {
+                counted.count(row, self.usable_copies(&config), 1);
+            }
+            assert_eq!(indexed, counts(&counted), "{id}: the survey of the cluster is wrong");
+        }
+    }
+
+    /// Counts a chunk's usable replicas. Those on the same node count as one copy, because they fail together.
+    fn usable_copies(&self, config: &Configuration) -> u8 {
+        let is_usable = |member: &Member| member.in_sync() && !self.drive_down(member.location.drive);
+        let is_first = |(i, member): &(usize, &Member)| {
+            let earlier = &config.members[..*i];
+            is_usable(member)
+                && !earlier.iter().any(|m| m.location.node == member.location.node && is_usable(m))
+        };
+        u8::try_from(config.members.iter().enumerate().filter(is_first).count()).expect("few members")
+    }
+
+    fn note_faults(&self, survey: &mut Survey, config: &Configuration, copies: u8, chunks: u32) {
+        for member in &config.members {
+            let fault = match member.state {
+                MemberState::Stale => Fault::Stale,
+                _ if self.drive_down(member.location.drive) => Fault::Down,
+                MemberState::Leaving => Fault::Leaving,
+                MemberState::InSync => continue,
+            };
+            *survey.faults.entry((member.location.drive, fault)).or_default() += chunks;
+        }
+        if config.members.len() < usize::from(copies) {
+            *survey.faults.entry((DriveId(0), Fault::Missing)).or_default() += chunks;
+        }
+    }
+
+    /// Returns the drives that store the branch, in order, each with its number of replicas.
+    pub fn drives_of(&self, branch: BranchId) -> Vec<(DriveId, u32)> {
+        count_replicas(self.index.layouts.of(branch)).into_iter().collect()
+    }
+
+    /// Returns whether the branch is ready and every chunk has all its copies in-sync on drives that are up.
+    pub fn is_healthy(&self, branch: BranchId) -> bool {
+        let created = self.branches.get(&branch).is_some_and(|b| b.pending_placement().is_none());
+        created && !self.is_frozen(branch) && self.survey(branch).degraded == 0
+    }
+
+    /// Returns the chunks of a branch that are created but unhealthy. Tests use this.
+    pub fn unhealthy_chunks(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
+        self.chunks.get(&branch).map(|chunks| chunks.iter_unhealthy().collect()).unwrap_or_default()
+    }
+}

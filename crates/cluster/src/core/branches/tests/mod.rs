@@ -1,0 +1,3 @@
+//! Tests of branches.
+
+mod seals;

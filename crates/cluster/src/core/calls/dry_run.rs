@@ -1,0 +1,78 @@
+//! Dry runs: administrative requests whose commands are applied to a copy of the state instead of being
+//! proposed.
+//!
+//! A dry run takes the same path as a real request until its command is submitted, so it meets the same
+//! checks, and a new kind of request needs no code here. A seal is assumed to succeed.
+
+use crate::core::calls::ids::{Proposal, Token};
+use crate::core::commands::answer::{AdminResponse, Response};
+use crate::core::commands::command::Command;
+use crate::state::MetaState;
+use proto::{LogIndex, RequestId};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The number of commands that are remembered for later requests of their dry runs.
+const COMMANDS_MAX: usize = 256;
+
+/// Identifies one request of a dry run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Origin {
+    run: RequestId,
+    request: Option<RequestId>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct DryRuns {
+    /// The requests that await a response.
+    open: BTreeMap<Token, Origin>,
+    /// The commands that recent dry runs would have proposed, oldest first.
+    commands: VecDeque<(Origin, Command)>,
+    /// The requests whose last command has yet to be evaluated.
+    pub(crate) due: Vec<(Token, Proposal)>,
+}
+
+impl DryRuns {
+    pub(crate) fn begin(&mut self, token: Token, run: RequestId, request: Option<RequestId>) {
+        let origin = Origin { run, request };
+        // A retry must not conflict with its own first attempt.
+        self.commands.retain(|(earlier, _)| request.is_none() || *earlier != origin);
+        self.open.insert(token, origin);
+    }
+
+    pub(crate) fn end(&mut self, token: Token) {
+        self.open.remove(&token);
+    }
+
+    pub(crate) fn contains(&self, token: Token) -> bool {
+        self.open.contains_key(&token)
+    }
+
+    /// Records a command of the request. With `proposal`, its result becomes the request's response.
+    pub(crate) fn record(&mut self, token: Token, mut command: Command, proposal: Option<Proposal>) {
+        // A holder is recognized by the ID of its request.
+        command.request = proposal.and(self.open[&token].request).filter(|id| id.is_from_holder());
+        if self.commands.len() == COMMANDS_MAX {
+            self.commands.pop_front();
+        }
+        self.commands.push_back((self.open[&token], command));
+        self.due.extend(proposal.map(|proposal| (token, proposal)));
+    }
+
+    /// Returns `state` as the request's dry run would leave it, and the result of the request's last command.
+    pub(crate) fn evaluate(&self, token: Token, state: &MetaState) -> (MetaState, Option<Response>) {
+        let mut copy = state.clone();
+        let mut result = None;
+        let own = self.open.get(&token);
+        for (origin, command) in self.commands.iter().filter(|(o, _)| own.is_some_and(|own| own.run == o.run))
+        {
+            let response = copy.apply(LogIndex(copy.applied().0 + 1), command).response;
+            if let Response::Admin(Ok(AdminResponse::SnapshotsStarted { keys })) = &response {
+                copy.assume_sealed(command.at_ms, keys.iter().map(|(branch, _)| *branch));
+            }
+            if own == Some(origin) {
+                result = Some(response);
+            }
+        }
+        (copy, result)
+    }
+}

@@ -1,0 +1,73 @@
+//! Identifies requests, their callers, and the commands that are on their way through Raft.
+
+use crate::core::branches::rows::PolicyId;
+use proto::NodeId;
+use schema::roles::Principal;
+
+/// Identifies a request that awaits a response. The I/O layer chooses the value.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Token(pub u64);
+
+/// Identifies a command on its way through Raft. Unique within one process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Proposal(pub u64);
+
+/// The sender of a request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Caller {
+    /// Its rights.
+    pub principal: Principal,
+    /// Whether it uses a dashboard session whose login is too old for sensitive changes.
+    pub is_stale: bool,
+    /// Its name, its address and its request. The time and the result are not set yet.
+    pub entry: schema::audit::Entry,
+}
+
+/// The subject of an internal proposal, used to avoid proposing the same thing twice.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) enum ProposalKey {
+    Node(NodeId),
+    Drive(proto::DriveId),
+    Branch(proto::BranchId),
+    Seal(proto::BranchId),
+    /// The drives' acknowledgements of retention lists.
+    ListsAcked,
+    /// A change of the lost blocks.
+    Damage(proto::BranchId),
+    /// The mark of a snapshot whose file systems were frozen.
+    Quiesced(proto::BranchId),
+    /// The snapshot that this clone or rollback request needs first.
+    ForkPoint(Token),
+    /// The removal of a hidden snapshot that no clone uses.
+    UnusedForkPoint(proto::BranchId, proto::Generation),
+    /// The start or abort of a consolidation.
+    Consolidate(proto::BranchId),
+    /// The completion of a drain or balance job.
+    Job(proto::JobId),
+    /// The purge of an expired volume from the trash.
+    Purge(proto::VolumeId),
+    /// The next part of an erased branch.
+    Sweep,
+    /// The early end of rewind points, or of a volume in the trash, whose space is needed.
+    Evict,
+    /// The move of an expired volume to the trash.
+    Expire(proto::VolumeId),
+    /// A run of a policy on this volume and the rest of its group.
+    PolicyRun(proto::VolumeId, PolicyId),
+    /// The rewind points of this volume and the rest of its group.
+    HistoryRecord(proto::VolumeId),
+    /// The extension of the rewind points of idle volumes.
+    HistoryExtension,
+    /// The expiry of rewind points.
+    HistoryExpiry,
+    /// Giving up a client of a failed node.
+    Clients(NodeId),
+    /// A plan of the scheduler of backups.
+    Backups,
+    /// The start of an automatic balance job.
+    Balance,
+    /// The periodic commit of the uptime.
+    Tick,
+    /// A raise of the feature level.
+    Level,
+}

@@ -1,0 +1,53 @@
+//! Resolves the names in a request.
+
+use crate::core::calls::admin::SnapshotName;
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::command::Op;
+use crate::state::MetaState;
+use proto::{BranchId, DriveId, Generation, NodeId, VolumeId};
+use schema::refusal::{AdminRefusal, ObjectKind};
+
+/// The result of handling an administrative request: an immediate response, or a command to propose.
+pub(crate) enum Decided {
+    Answer(AdminResponse),
+    Command(Op),
+}
+
+/// Returns the nodes and zones of the given drives.
+pub(crate) fn nodes_and_zones(state: &MetaState, drives: &[DriveId]) -> (Vec<NodeId>, Vec<String>) {
+    let nodes: Vec<NodeId> = drives.iter().filter_map(|d| state.drives().get(d)).map(|d| d.node).collect();
+    let zones = nodes.iter().filter_map(|n| state.nodes().get(n)).map(|n| n.zone.clone()).collect();
+    (nodes, zones)
+}
+
+/// Looks up a node by name, or by an ID such as `n3`.
+pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRefusal> {
+    let by_number = || {
+        let id = NodeId(word.strip_prefix('n')?.parse().ok()?);
+        state.nodes().contains_key(&id).then_some(id)
+    };
+    state
+        .node_named(word)
+        .or_else(by_number)
+        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Node, name: word.to_owned() })
+}
+
+pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, AdminRefusal> {
+    state
+        .volume_named(name)
+        .map(|(id, _)| id)
+        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.to_owned() })
+}
+
+/// Looks up a visible snapshot, and returns its key and name.
+pub(crate) fn find_snapshot(
+    state: &MetaState,
+    name: &SnapshotName,
+) -> Result<((BranchId, Generation), String), AdminRefusal> {
+    let volume = find_volume(state, &name.volume)?;
+    let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.hidden);
+    let full = || format!("{}@{}", name.volume, name.snapshot);
+    let (key, row) =
+        found.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
+    Ok((key, row.name.clone()))
+}

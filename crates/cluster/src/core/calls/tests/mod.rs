@@ -1,0 +1,4 @@
+//! Tests of the handling of requests.
+
+mod closing;
+mod dry_run;

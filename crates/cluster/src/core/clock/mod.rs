@@ -1,0 +1,50 @@
+//! The cluster's two clocks: the wall clock, which gives dates, and the uptime, which measures durations.
+//!
+//! The *uptime* is the time for which metad has been running since the cluster was initialized. Leaders count
+//! it on their monotonic clocks (`core/clock/leader.rs`), and every command carries it. It stands still while all
+//! metads are stopped, so it never advances faster than real time, whatever happens to the wall clock. See
+//! `docs/decisions/0028-timers-count-uptime.md`.
+
+mod commands;
+pub(crate) mod leader;
+#[cfg(test)]
+mod tests;
+
+use proto::limits::JUMP_HOLD_MS;
+pub use schema::backups::guard::{JUMP_MIN_MS, is_in_future};
+use serde::{Deserialize, Serialize};
+
+/// Both clocks, as of the newest command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ClusterClock {
+    /// `None` before the first command.
+    wall_ms: Option<u64>,
+    uptime_ms: u64,
+    /// The uptime at which the last jump of the wall clock was noticed.
+    jumped_uptime_ms: Option<u64>,
+}
+
+impl ClusterClock {
+    /// Returns whether the wall clock has jumped within the last `JUMP_HOLD_MS`.
+    pub(crate) fn jumped_recently(&self) -> bool {
+        self.jumped_uptime_ms.is_some_and(|jumped| self.uptime_ms - jumped < JUMP_HOLD_MS)
+    }
+
+    /// Continues at another date without counting that as a jump. Used when a backup is restored.
+    pub(crate) fn resume_at(&mut self, wall_ms: u64) {
+        self.wall_ms = Some(wall_ms);
+    }
+
+    /// Returns the date (Unix ms) at which the uptime will reach `uptime_ms`. The date that was `announced`
+    /// is kept while it is about right, so that status output does not change from call to call.
+    pub(crate) fn date_of(&self, uptime_ms: u64, announced: u64) -> u64 {
+        let wall_ms = self.wall_ms.unwrap_or(0);
+        let date = wall_ms.saturating_add(uptime_ms).saturating_sub(self.uptime_ms);
+        if date.abs_diff(announced) > JUMP_MIN_MS { date } else { announced }
+    }
+
+    /// Returns the wall clock of the newest command, in Unix milliseconds.
+    pub fn wall_ms(&self) -> u64 {
+        self.wall_ms.unwrap_or(0)
+    }
+}

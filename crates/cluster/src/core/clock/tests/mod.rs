@@ -1,0 +1,3 @@
+//! Tests of the clocks.
+
+mod clock_jumps;

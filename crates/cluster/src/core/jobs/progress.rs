@@ -1,0 +1,222 @@
+//! Tracks the progress of jobs and resyncs, in the leader's memory only.
+//!
+//! `Progress` estimates the remaining time of jobs for status output. `ResyncWatchdog` detects resyncs that
+//! have stalled, so that the planner can try other drives or another session.
+
+use crate::core::branches::rows::JobKind;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::{BranchId, JobId, Span, Time};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The period over which the rate is averaged.
+const WINDOW: Span = Span::secs(60);
+/// A job or resync without any progress for this long is stalled.
+pub(crate) const STALL_TIMEOUT: Span = Span::secs(60);
+
+/// Opaque counters, of which at least one changes whenever a job makes progress.
+type Counters = (u64, u64, u64);
+
+#[derive(Debug)]
+struct History {
+    /// The bytes remaining at each sample time.
+    samples: VecDeque<(Time, u64)>,
+    counters: Counters,
+    /// When `counters` last changed.
+    moved_at: Time,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    next: Time,
+    jobs: BTreeMap<JobId, History>,
+}
+
+impl Progress {
+    fn note(&mut self, now: Time, job: JobId, left: u64, counters: Counters) {
+        let new = || History { samples: VecDeque::new(), counters, moved_at: now };
+        let c = self.jobs.entry(job).or_insert_with(new);
+        if c.counters != counters {
+            c.counters = counters;
+            c.moved_at = now;
+        }
+        c.samples.push_back((now, left));
+        while c.samples.front().is_some_and(|(at, _)| now.since(*at) > WINDOW) {
+            c.samples.pop_front();
+        }
+    }
+    /// Estimates the seconds until the job is done, from its rate over the last minute. Returns `None` if it
+    /// made no progress.
+    pub(crate) fn seconds_left(&self, job: JobId) -> Option<u64> {
+        let samples = &self.jobs.get(&job)?.samples;
+        let &(began, first) = samples.front()?;
+        let &(ended, last) = samples.back()?;
+        let moved = first.checked_sub(last)?;
+        let took = ended.since(began).as_millis();
+        (moved > 0)
+            .then(|| u64::try_from(u128::from(last) * u128::from(took) / u128::from(moved) / 1000).ok())?
+    }
+    /// Returns for how long the job has made no progress, if it counts as stalled.
+    pub(crate) fn stalled(&self, now: Time, job: JobId) -> Option<Span> {
+        let idle = now.since(self.jobs.get(&job)?.moved_at);
+        (idle >= STALL_TIMEOUT).then_some(idle)
+    }
+}
+
+/// Watches the branches that have stale replicas on serving drives, and detects resyncs that do not progress.
+#[derive(Debug, Default)]
+pub(crate) struct ResyncWatchdog {
+    all: BTreeMap<BranchId, ResyncProgress>,
+}
+
+#[derive(Debug)]
+struct ResyncProgress {
+    /// The best values seen: fewest bytes remaining, most bytes moved, and the number of unhealthy chunks.
+    best: (u64, u64, u32),
+    /// When `best` last improved.
+    moved_at: Time,
+    /// When `best` last improved or a retry was last requested.
+    tried_at: Time,
+}
+
+impl ResyncWatchdog {
+    /// Records a sample in the format of `ResyncProgress::best`. Returns true if a minute has passed without
+    /// progress and without a retry.
+    pub(crate) fn should_retry(&mut self, now: Time, branch: BranchId, seen: (u64, u64, u32)) -> bool {
+        let new = || ResyncProgress { best: seen, moved_at: now, tried_at: now };
+        let f = self.all.entry(branch).or_insert_with(new);
+        let (left, moved, unhealthy) = f.best;
+        // A different number of unhealthy chunks means a completed chunk or a new fault, so the baseline is
+        // reset.
+        if seen.0 < left || seen.1 > moved || seen.2 != unhealthy {
+            let best =
+                if seen.2 == unhealthy { (left.min(seen.0), moved.max(seen.1), unhealthy) } else { seen };
+            *f = ResyncProgress { best, moved_at: now, tried_at: now };
+        }
+        let retry = now.since(f.tried_at) >= STALL_TIMEOUT;
+        if retry {
+            f.tried_at = now;
+        }
+        retry
+    }
+    pub(crate) fn end(&mut self, branch: BranchId) {
+        self.all.remove(&branch);
+    }
+    pub(crate) fn stalled(&self, branch: BranchId, now: Time) -> Option<Span> {
+        let idle = now.since(self.all.get(&branch)?.moved_at);
+        (idle >= STALL_TIMEOUT).then_some(idle)
+    }
+    pub(crate) fn forget(&mut self, state: &MetaState) {
+        self.all.retain(|b, _| state.index().unhealthy.contains(b));
+    }
+}
+
+/// The interval between samples of a job's progress.
+const SAMPLE_INTERVAL: Span = Span::secs(2);
+
+impl Service {
+    /// Samples the progress of all running jobs from the latest heartbeats.
+    pub(crate) fn observe_jobs(&mut self, state: &MetaState) {
+        if self.now < self.progress.next {
+            return;
+        }
+        self.progress.next = self.now + SAMPLE_INTERVAL;
+        let running = || state.index().jobs.values().chain(&state.index().moves).copied();
+        let ids: BTreeSet<JobId> = running().collect();
+        self.progress.jobs.retain(|j, _| ids.contains(j));
+        for job in ids {
+            let row = &state.jobs()[&job];
+            let (left, counters) = if row.kind.is_move() {
+                self.move_counters(state, row.kind)
+            } else {
+                let status =
+                    state.branches().get(&row.branch).and_then(|b| self.session_status(row.branch, b));
+                let s = status.and_then(|s| s.job).filter(|s| s.job == job);
+                s.map_or((0, (0, 0, 0)), |s| (s.total.saturating_sub(s.done), (s.done, s.total, 0)))
+            };
+            self.progress.note(self.now, job, left, counters);
+        }
+    }
+
+    /// Returns the remaining bytes and the progress counters of a drain or balance job.
+    fn move_counters(&self, state: &MetaState, kind: JobKind) -> (u64, Counters) {
+        let drives = state.drained_drives(kind);
+        let on: BTreeSet<BranchId> = match kind {
+            JobKind::Balance => state.index().unhealthy.clone(),
+            _ => drives
+                .iter()
+                .filter_map(|d| state.index().uses.get(d))
+                .flat_map(|u| u.keys().copied())
+                .chain(state.relocating_branches(kind))
+                .collect(),
+        };
+        let reported = on.iter().filter_map(|b| self.session_status(*b, state.branches().get(b)?));
+        let (left, moved) = reported.fold((0, 0), |(l, m), s| (l + s.resync_left, m + s.resync_moved));
+        let here = if kind == JobKind::Balance {
+            state.header().last_incarnation
+        } else {
+            state.replicas_to_move(kind)
+        };
+        (self.bytes_to_move(state, kind), (here, left, moved))
+    }
+
+    /// Estimates the bytes left on the drives being drained. The reported usage is reduced by the share of
+    /// replicas that only await deletion.
+    pub(crate) fn bytes_to_move(&self, state: &MetaState, kind: JobKind) -> u64 {
+        let one = |drive| {
+            let present = state.replicas_on(drive);
+            let garbage = state.garbage_count(drive);
+            let used = u128::from(self.space(state, drive).1);
+            u64::try_from(used * u128::from(present) / u128::from((present + garbage).max(1)))
+                .unwrap_or(u64::MAX)
+        };
+        state.drained_drives(kind).into_iter().map(one).sum::<u64>() + self.bytes_to_relocate(state, kind)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_left_uses_the_rate_of_the_last_minute() {
+        let mut p = Progress::default();
+        let job = JobId(1);
+        let at = |s| Time::ZERO + Span::secs(s);
+        assert_eq!(p.seconds_left(job), None);
+        p.note(at(10), job, 1000, (0, 0, 0));
+        assert_eq!(p.seconds_left(job), None, "one sample gives no rate");
+        p.note(at(20), job, 900, (1, 0, 0));
+        assert_eq!(p.seconds_left(job), Some(90));
+        p.note(at(75), job, 350, (2, 0, 0));
+        assert_eq!(p.seconds_left(job), Some(35), "the sample at 10 s has expired");
+        p.note(at(100), job, 400, (3, 0, 0));
+        assert_eq!(p.stalled(at(159), job), None);
+        p.note(at(170), job, 400, (3, 0, 0));
+        assert_eq!(p.stalled(at(170), job), Some(Span::secs(70)));
+        assert_eq!(p.seconds_left(job), None, "no progress");
+        p.note(at(171), job, 399, (4, 0, 0));
+        assert_eq!(p.stalled(at(172), job), None);
+    }
+
+    #[test]
+    fn only_a_stalled_resync_is_retried_each_minute() {
+        let mut f = ResyncWatchdog::default();
+        let b = BranchId(1);
+        let at = |s| Time::ZERO + Span::secs(s);
+        assert!(!f.should_retry(at(0), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(50), b, (99, 0, 3)));
+        // A failed resync attempt starts over, so the bytes remaining go up again.
+        assert!(!f.should_retry(at(80), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(109), b, (99, 0, 3)));
+        assert_eq!(f.stalled(b, at(109)), None);
+        assert!(f.should_retry(at(110), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(111), b, (100, 0, 3)), "the retry was already reported");
+        assert_eq!(f.stalled(b, at(130)), Some(Span::secs(80)), "it is still stalled");
+        assert!(f.should_retry(at(170), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(231), b, (100, 1, 3)), "a byte has moved");
+        assert_eq!(f.stalled(b, at(240)), None);
+        f.end(b);
+        assert_eq!(f.stalled(b, at(999)), None);
+    }
+}

@@ -1,0 +1,365 @@
+//! Failure detection for nodes, drives and sessions, based on heartbeats.
+//!
+//! Heartbeats are kept only in the leader's memory. A conclusion takes effect when it is committed as a
+//! command. With `node_dead` as the period:
+//!
+//! - A node is down if *this leader* has received no heartbeat from it for a full period, or if it has
+//!   reached fewer than half of its live peers over the data network for that long.
+//!   For a new leader, the period starts with the first heartbeat from any node, because the nodes have to
+//!   find it first.
+//! - A drive is down if its node reports that it failed, or has not served it for a full period.
+//!
+//! A wrong conclusion can affect availability, but never consistency.
+
+pub(crate) mod speed;
+
+use crate::core::branches::rows::{DownCause, Phase};
+use crate::core::calls::ids::ProposalKey;
+use crate::core::commands::command::Op;
+use crate::core::membership::flapping::hold_down;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::control::health::{FileSystemSpace, Stall};
+use proto::control::{DriveStatus, SessionState, SessionStatus, WatchUpdate};
+use proto::{BranchId, ChunkIndex, DriveId, Epoch, NodeId, ProcessNumber, Span, Time};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A session is released if its own node's heartbeats omit it for this long.
+pub(crate) const RELEASE_AFTER: Span = Span::secs(10);
+
+/// The most recent heartbeat of a node.
+#[derive(Clone, Debug)]
+pub(crate) struct LastHeartbeat {
+    pub(crate) at: Time,
+    pub(crate) process: ProcessNumber,
+    pub(crate) drives: Vec<DriveStatus>,
+    /// The peers that the node reaches over the data network.
+    pub(crate) reaches: BTreeSet<NodeId>,
+    /// Sorted by branch and epoch, once the heartbeat is recorded.
+    pub(crate) sessions: Vec<SessionStatus>,
+    pub(crate) stalls: Vec<Stall>,
+    pub(crate) state_dir: Option<FileSystemSpace>,
+    pub(crate) flush_latencies: BTreeMap<DriveId, Span>,
+}
+
+/// The latest heartbeats, and the timers of the failure detector.
+#[derive(Debug, Default)]
+pub(crate) struct Liveness {
+    pub(crate) heartbeats: BTreeMap<NodeId, LastHeartbeat>,
+    /// Since when each node has reached fewer than half of its live peers.
+    isolated_since: BTreeMap<NodeId, Time>,
+    /// Since when each node has been continuously alive and connected. Used for flap damping.
+    stable_since: BTreeMap<NodeId, Time>,
+    /// Since when each drive has not been serving although its node is alive.
+    unserved_since: BTreeMap<DriveId, Time>,
+    /// Since when the state and a node's heartbeats have disagreed on whether a session exists.
+    absent_since: BTreeMap<(BranchId, Epoch), Time>,
+    /// When this leader received its first heartbeat.
+    first_heartbeat: Option<Time>,
+    next_check: Time,
+    next_speed_check: Time,
+    /// For each drive that this leader has marked as slow: when it last did so, and for how long that mark stays.
+    slow_marks: BTreeMap<DriveId, (Time, Span)>,
+    /// Until this time, a heartbeat causes a check of its own node only.
+    all_checked_until: Time,
+    /// The nodes that have sent a heartbeat since the last check.
+    fresh: BTreeSet<NodeId>,
+}
+
+impl Liveness {
+    /// Stores a heartbeat, unless a newer process of the node has already sent one.
+    pub(crate) fn record_heartbeat(&mut self, node: NodeId, mut heartbeat: LastHeartbeat) {
+        if self.heartbeats.get(&node).is_some_and(|h| h.process > heartbeat.process) {
+            return;
+        }
+        self.first_heartbeat.get_or_insert(heartbeat.at);
+        heartbeat.sessions.sort_by_key(|session| (session.branch, session.epoch));
+        self.heartbeats.insert(node, heartbeat);
+        self.fresh.insert(node);
+    }
+
+    /// Returns the node's last heartbeat if it is younger than `period`.
+    pub(crate) fn current(&self, now: Time, period: Span, node: NodeId) -> Option<&LastHeartbeat> {
+        self.heartbeats.get(&node).filter(|h| now.since(h.at) < period)
+    }
+
+    /// Returns whether another live node reports that it reaches this one.
+    pub(crate) fn is_reached(&self, now: Time, state: &MetaState, node: NodeId) -> bool {
+        let period = state.settings().node_dead();
+        self.heartbeats
+            .iter()
+            .any(|(n, h)| *n != node && now.since(h.at) < period && h.reaches.contains(&node))
+    }
+
+    /// Returns the capacity and used bytes of a drive, as last reported.
+    pub(crate) fn space(&self, node: NodeId, drive: DriveId) -> Option<(u64, u64)> {
+        let status = self.heartbeats.get(&node)?.drives.iter().find(|d| d.drive == drive)?;
+        Some((status.capacity, status.used))
+    }
+
+    pub(crate) fn drive(&self, node: NodeId, drive: DriveId) -> Option<&DriveStatus> {
+        self.heartbeats.get(&node)?.drives.iter().find(|d| d.drive == drive)
+    }
+
+    /// Returns the status of a session, as last reported.
+    pub(crate) fn session(&self, node: NodeId, branch: BranchId, epoch: Epoch) -> Option<&SessionStatus> {
+        let sessions = &self.heartbeats.get(&node)?.sessions;
+        sessions.get(sessions.binary_search_by_key(&(branch, epoch), |s| (s.branch, s.epoch)).ok()?)
+    }
+
+    pub(crate) fn next_wake(&self) -> Time {
+        self.next_check
+    }
+}
+
+/// A session that is still closing after its detach was committed is fenced after this long.
+const CLOSING_TIMEOUT: Span = Span::secs(3);
+
+/// How long a new leader waits for its first heartbeat before the `node_dead` period starts without one.
+const FIRST_HEARTBEAT_WAIT: Span = Span::secs(8);
+
+/// After a check of all nodes, the next one waits a millisecond for each this many nodes. Checking all nodes at every
+/// heartbeat would take time in proportion to the square of their number.
+const NODES_PER_MS: usize = 20;
+
+/// Returns how often to check for missing heartbeats while any node is up.
+fn check_interval(period: Span) -> Span {
+    Span(period.0 / 4)
+}
+
+impl Service {
+    /// Restarts the listening period if this process was paused. Heartbeats that it missed meanwhile are no
+    /// evidence of a failure.
+    pub(crate) fn notice_own_stall(&mut self, state: &MetaState, before: Time) {
+        let period = state.settings().node_dead();
+        if self.leader && self.now.since(before) >= Span(period.0 / 2) && before >= self.since {
+            self.since = self.now;
+        }
+    }
+
+    /// Returns whether this leader has listened long enough for a missing heartbeat to indicate a failure.
+    pub(crate) fn has_listened_full_period(&self, state: &MetaState) -> bool {
+        self.now.since(self.since) >= state.settings().node_dead()
+    }
+
+    pub(crate) fn maintain_liveness(&mut self, state: &MetaState) {
+        let fresh = std::mem::take(&mut self.liveness.fresh);
+        if fresh.is_empty() && self.now < self.liveness.next_check {
+            return;
+        }
+        self.observe_jobs(state);
+        let period = state.settings().node_dead();
+        let checks_all = self.now >= self.liveness.all_checked_until.min(self.liveness.next_check);
+        if checks_all {
+            self.liveness.all_checked_until =
+                self.now + Span::millis((state.nodes().len() / NODES_PER_MS) as u64);
+            self.liveness.heartbeats.retain(|n, _| state.nodes().contains_key(n));
+        }
+        for node in &fresh {
+            self.check_isolation(*node, period);
+        }
+        let nodes: Vec<NodeId> = match checks_all {
+            true => state.nodes().keys().copied().collect(),
+            false => fresh.iter().copied().filter(|node| state.nodes().contains_key(node)).collect(),
+        };
+        for node in nodes {
+            self.check_node(state, node, period);
+        }
+        for node in fresh {
+            self.check_drives(state, node, period);
+            self.check_drive_usage(state, node);
+            self.check_sessions(state, node);
+        }
+        self.check_speeds(state);
+        let watched = state.nodes().values().any(|n| n.down.is_none());
+        self.liveness.next_check = if watched { self.now + check_interval(period) } else { Time::NEVER };
+    }
+
+    fn check_isolation(&mut self, node: NodeId, period: Span) {
+        let Some(heartbeat) = self.liveness.current(self.now, period, node) else { return };
+        let is_live_peer = |(n, h): &(&NodeId, &LastHeartbeat)| **n != node && self.now.since(h.at) < period;
+        let mut peers = 0;
+        let mut reached = 0;
+        // Both collections are sorted.
+        let mut reaches = heartbeat.reaches.iter().peekable();
+        for (peer, _) in self.liveness.heartbeats.iter().filter(is_live_peer) {
+            while reaches.next_if(|n| *n < peer).is_some() {}
+            peers += 1;
+            reached += usize::from(reaches.peek() == Some(&peer));
+        }
+        if reached * 2 < peers {
+            let now = self.now;
+            self.liveness.isolated_since.entry(node).or_insert(now);
+        } else {
+            self.liveness.isolated_since.remove(&node);
+        }
+    }
+
+    fn check_node(&mut self, state: &MetaState, id: NodeId, period: Span) {
+        let node = &state.nodes()[&id];
+        let heartbeat = self.liveness.heartbeats.get(&id);
+        let since = match self.liveness.first_heartbeat {
+            Some(first) => first.max(self.since),
+            None => (self.leader_since + FIRST_HEARTBEAT_WAIT).max(self.since),
+        };
+        let last = heartbeat.map_or(since, |h| h.at.max(since));
+        let silent = self.now.since(last) >= period;
+        let isolated_since = self.liveness.isolated_since.get(&id).copied();
+        let isolated = isolated_since.is_some_and(|t| !silent && self.now.since(t.max(self.since)) >= period);
+        let expected_changes = node.changes;
+        if silent || isolated_since.is_some() {
+            self.liveness.stable_since.remove(&id);
+        }
+        if node.down.is_none() && (silent || isolated) {
+            let cause = if silent { DownCause::NoHeartbeat } else { DownCause::Isolated };
+            self.propose_internal(ProposalKey::Node(id), Op::NodeDown { node: id, expected_changes, cause });
+            return;
+        }
+        let Some(heartbeat) = heartbeat.filter(|h| self.now.since(h.at) < period) else { return };
+        let process = heartbeat.process;
+        if isolated_since.is_none() {
+            let now = self.now;
+            self.liveness.stable_since.entry(id).or_insert(now);
+        }
+        let back =
+            node.down.is_some() && isolated_since.is_none() && self.hold_down_left(state, id).is_none();
+        if process >= node.process && (back || (node.down.is_none() && process > node.process)) {
+            self.propose_internal(ProposalKey::Node(id), Op::NodeUp { node: id, expected_changes, process });
+        }
+    }
+
+    /// Returns the remaining hold-down time of a node that is alive but kept down by flap damping.
+    pub(crate) fn hold_down_left(&self, state: &MetaState, id: NodeId) -> Option<Span> {
+        let period = state.settings().node_dead();
+        self.liveness.current(self.now, period, id).filter(|_| state.node_down(id))?;
+        let stable = self.liveness.stable_since.get(&id).map_or(Span(0), |t| self.now.since(*t));
+        let hold_down = hold_down(state.flap_count(id));
+        (stable < hold_down).then(|| Span(hold_down.0 - stable.0))
+    }
+
+    fn check_drives(&mut self, state: &MetaState, node: NodeId, period: Span) {
+        let now = self.now;
+        let own_drives: Vec<DriveId> = state
+            .drives()
+            .iter()
+            .filter(|(_, d)| d.node == node && !d.mounts.is_empty())
+            .map(|(i, _)| *i)
+            .collect();
+        for id in own_drives {
+            let drive = &state.drives()[&id];
+            let status = self.liveness.drive(node, id);
+            let failed = status.is_some_and(|s| s.failed);
+            let serves = status.is_some_and(|s| s.serving && !s.failed);
+            let expected_changes = drive.changes;
+            if serves {
+                self.liveness.unserved_since.remove(&id);
+                if drive.down.is_some() && !drive.rolled_back {
+                    self.propose_internal(
+                        ProposalKey::Drive(id),
+                        Op::DriveUp { drive: id, expected_changes },
+                    );
+                }
+                continue;
+            }
+            let since = *self.liveness.unserved_since.entry(id).or_insert(now);
+            if drive.down.is_none() && (failed || now.since(since) >= period) {
+                self.propose_internal(ProposalKey::Drive(id), Op::DriveDown { drive: id, expected_changes });
+            }
+        }
+    }
+
+    /// Commits changes of the capacity and usage level of the node's drives, so that they get an event and a timestamp.
+    fn check_drive_usage(&mut self, state: &MetaState, node: NodeId) {
+        let Some(heartbeat) = self.liveness.heartbeats.get(&node) else { return };
+        let mut crossed = Vec::new();
+        for d in heartbeat.drives.iter().filter(|d| d.serving && !d.failed && d.capacity > 0) {
+            let Some(row) = state.drives().get(&d.drive).filter(|r| r.node == node) else { continue };
+            if row.has_grown_to(d.capacity) {
+                crossed.push((d.drive, Op::DriveGrown { drive: d.drive, capacity: d.capacity }));
+            }
+            let was = row.fill.map(|(f, _)| f);
+            let percent = d.used.saturating_mul(100).div_ceil(d.capacity);
+            let fill = state.settings().fill(percent, was);
+            if fill != was {
+                let percent = u8::try_from(percent).unwrap_or(100);
+                let expected_changes = row.changes;
+                crossed.push((d.drive, Op::DriveFill { drive: d.drive, expected_changes, fill, percent }));
+            }
+        }
+        for (drive, op) in crossed {
+            self.propose_internal(ProposalKey::Drive(drive), op);
+        }
+    }
+
+    /// Reconciles the sessions in the node's heartbeat with the state.
+    ///
+    /// A reported session that has ended is fenced, and one with outdated information is sent an update. A
+    /// session that the node should have but does not report is eventually released.
+    fn check_sessions(&mut self, state: &MetaState, node: NodeId) {
+        let Some(heartbeat) = self.liveness.heartbeats.get(&node) else { return };
+        let process = heartbeat.process;
+        let now = self.now;
+        let named: BTreeMap<(BranchId, Epoch), SessionStatus> =
+            heartbeat.sessions.iter().map(|s| ((s.branch, s.epoch), s.clone())).collect();
+        for (key, reported) in &named {
+            let (branch, epoch) = *key;
+            if state.is_withheld(branch) {
+                // The session continues as if there were no leader until the drives have reported.
+                continue;
+            }
+            let row = state.branches().get(&branch);
+            let current = row.map(|b| b.epoch);
+            let ended = match row {
+                // The session was detached or released, so none of its proposals can be applied. If it is
+                // closing, it may only be waiting for the response to its detach, so it gets a grace period.
+                Some(r) if r.epoch == epoch && r.session.is_none() => {
+                    let since = *self.liveness.absent_since.entry(*key).or_insert(now);
+                    reported.state != SessionState::Closing || now.since(since) >= CLOSING_TIMEOUT
+                }
+                Some(r) => r.epoch != epoch,
+                None => true,
+            };
+            let behind =
+                row.filter(|r| !ended && r.sealing.is_some_and(|s| reported.generation <= s.generation));
+            if behind.is_some() {
+                // The session may have missed the seal. A duplicate notification is harmless.
+                self.send_views(state, branch);
+            }
+            if row.is_some_and(|r| !ended && r.phase != Phase::Creating && reported.size != r.geometry.size) {
+                self.send_size(state, branch);
+            }
+            if row.is_some_and(|r| !ended && reported.settings_revision < r.settings_revision) {
+                // The response to any lookup carries the settings.
+                self.send_chunks(state, branch, &[ChunkIndex(0)]);
+            }
+            if !ended && row.is_some() && reported.job.map(|j| j.job) != state.running_job(branch) {
+                self.send_job(state, branch);
+            }
+            if row.is_some_and(|r| !ended && r.loss_accepted && reported.state == SessionState::Serving) {
+                self.propose_internal(
+                    ProposalKey::Branch(branch),
+                    Op::LossAcceptanceExpired { branch, epoch },
+                );
+            }
+            if ended {
+                let next = || epoch.next().unwrap_or(epoch);
+                let epoch = current.filter(|c| *c != epoch).unwrap_or_else(next);
+                self.push(node, WatchUpdate::Fenced { branch, epoch });
+            }
+        }
+        for branch in state.sessions_on(node) {
+            let row = &state.branches()[&branch];
+            let key = (branch, row.epoch);
+            let session = row.session.expect("indexed as having one");
+            if named.contains_key(&key) || process < session.process {
+                self.liveness.absent_since.remove(&key);
+                continue;
+            }
+            let since = *self.liveness.absent_since.entry(key).or_insert(now);
+            if now.since(since) >= RELEASE_AFTER {
+                self.propose_internal(ProposalKey::Branch(branch), Op::Release { branch, epoch: row.epoch });
+            }
+        }
+        self.liveness.absent_since.retain(|(b, e), _| state.branches().get(b).is_some_and(|r| r.epoch == *e));
+    }
+}

@@ -1,0 +1,66 @@
+//! Marks drives as slow from the flush latencies in the heartbeats, and warns of the volumes that they slow down.
+
+use crate::core::calls::ids::ProposalKey;
+use crate::core::commands::command::Op;
+use crate::core::placement::pools::PoolOp;
+use crate::service::Service;
+use crate::state::MetaState;
+use errors::health_codes;
+use proto::text::{abbreviate, count};
+use proto::{DriveId, Span};
+use schema::v1::{Health, HealthCheck};
+
+const CHECK_INTERVAL: Span = Span::secs(2);
+/// A mark removes load, which can make the drive look fast. It therefore stays this long, and twice as long each time.
+const MARK_MIN: Span = Span::secs(3600);
+const MARK_MAX: Span = Span::secs(7 * 86_400);
+
+impl Service {
+    /// Returns the flush latency of a whole drive. Its fastest slice counts, because a busy shard inflates the others.
+    pub(crate) fn flush_latency(&self, state: &MetaState, drive: DriveId) -> Option<Span> {
+        let heartbeat = self.liveness.current(
+            self.now,
+            state.settings().node_dead(),
+            state.drives().get(&drive)?.node,
+        )?;
+        state.slices_of(drive).filter_map(|slice| heartbeat.flush_latencies.get(&slice).copied()).min()
+    }
+
+    /// Corrects the marks. A new leader first waits for all nodes, so that it compares whole pools.
+    pub(super) fn check_speeds(&mut self, state: &MetaState) {
+        if self.now < self.liveness.next_speed_check || !self.has_listened_full_period(state) {
+            return;
+        }
+        self.liveness.next_speed_check = self.now + CHECK_INTERVAL;
+        let misjudged = state.misjudged_drives(|drive| self.flush_latency(state, drive));
+        for drive in misjudged {
+            let (at, hold) = self.liveness.slow_marks.entry(drive).or_insert((self.now, Span(0)));
+            match (state.is_slow(drive), self.now.since(*at) < *hold) {
+                (true, true) => continue,
+                (false, false) => {
+                    *at = self.now;
+                    *hold = Span(2 * hold.0).clamp(MARK_MIN, MARK_MAX);
+                }
+                _ => {}
+            }
+            let op = PoolOp::SetSlow { drive, slow: !state.is_slow(drive) };
+            self.propose_internal(ProposalKey::Drive(drive), Op::Pools(op));
+        }
+    }
+}
+
+/// Warns of volumes with `latency=low` that have replicas on slow drives.
+pub(crate) fn slow_drive_check(state: &MetaState) -> Option<HealthCheck> {
+    let names = Vec::from_iter(state.slowed_branches().into_iter().map(|branch| state.branch_name(branch)));
+    (!names.is_empty()).then(|| HealthCheck {
+        health: Health::Warn.into(),
+        code: health_codes::VOLUME_ON_SLOW_DRIVE.into(),
+        action: "run blockctl cluster balance; if the replicas stay, add fast drives to their pool".into(),
+        text: format!(
+            "{} with latency=low on slow drives: {}",
+            count(names.len(), "volume"),
+            abbreviate(&names)
+        ),
+        since_ms: None,
+    })
+}

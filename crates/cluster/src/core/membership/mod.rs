@@ -1,0 +1,14 @@
+//! The cluster's nodes and drives, their liveness and their versions, and the cluster's settings.
+
+mod corruption;
+pub mod flapping;
+pub(crate) mod liveness;
+pub(crate) mod mounts;
+pub(crate) mod nodes;
+pub(crate) mod rollback;
+pub mod settings;
+mod slices;
+#[cfg(test)]
+pub(crate) mod tests;
+mod upgrades;
+mod versions;

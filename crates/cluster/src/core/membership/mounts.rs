@@ -1,0 +1,66 @@
+//! Compares the replicas of a newly mounted drive with the metadata, in steps.
+//!
+//! A drive has up to a quarter of a million replicas. Its mount is confirmed only after the comparison, because the
+//! retention lists that follow the confirmation must name the orphans as incomplete.
+
+use crate::core::branches::chunks::Cursor;
+use crate::core::calls::ids::Token;
+use crate::core::commands::command::Op;
+use crate::state::MetaState;
+use proto::Time;
+use proto::control::StoredReplica;
+use std::collections::VecDeque;
+
+/// The number of replicas that one step examines.
+const STEP_REPLICAS: usize = 1024;
+
+#[derive(Debug)]
+struct Check {
+    token: Token,
+    /// The [`Op::DriveMounted`] with the findings so far.
+    op: Op,
+    remaining: std::vec::IntoIter<StoredReplica>,
+}
+
+/// The comparisons in progress, which take turns.
+#[derive(Debug, Default)]
+pub(crate) struct MountChecks(VecDeque<Check>);
+
+impl MountChecks {
+    /// Begins to complete `op`, an [`Op::DriveMounted`] without findings.
+    pub fn begin(&mut self, token: Token, op: Op, replicas: Vec<StoredReplica>) {
+        self.0.push_front(Check { token, op, remaining: replicas.into_iter() });
+    }
+
+    pub fn next_wake(&self) -> Time {
+        if self.0.is_empty() { Time::NEVER } else { Time::ZERO }
+    }
+
+    /// Takes one step. Returns a request and its command if that has completed a comparison.
+    pub fn step(&mut self, state: &MetaState) -> Option<(Token, Op)> {
+        let mut check = self.0.pop_front()?;
+        let Op::DriveMounted { drive, orphans, unknown, .. } = &mut check.op else {
+            unreachable!("only mounts are checked")
+        };
+        let mut cursor = Cursor::default();
+        for replica in check.remaining.by_ref().take(STEP_REPLICAS) {
+            // A drive that has missed the deletion of large volumes would otherwise make the command as large.
+            let is_known = orphans.len() >= STEP_REPLICAS && state.is_discarded(*drive, &replica);
+            if !is_known && state.is_orphan(&mut cursor, *drive, &replica) {
+                orphans.push(replica);
+            }
+            *unknown +=
+                u32::from(!state.was_placed(&replica) && !state.is_member(&mut cursor, *drive, &replica));
+        }
+        if check.remaining.as_slice().is_empty() {
+            return Some((check.token, check.op));
+        }
+        self.0.push_back(check);
+        None
+    }
+
+    /// Forgets all comparisons, and returns their requests.
+    pub fn abandon(&mut self) -> Vec<Token> {
+        self.0.drain(..).map(|check| check.token).collect()
+    }
+}

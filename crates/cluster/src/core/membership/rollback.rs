@@ -1,0 +1,391 @@
+//! Detects metadata that is older than the drives, as after a rollback of the file system of every voter.
+//!
+//! Raft cannot notice that all its members have forgotten the same entries. After a start, the leader therefore asks
+//! each drive for its inventory, and looks for numbers that the metadata has not issued. Until then, it holds back work
+//! that would erase data or issue those numbers again. See `docs/internals/consistency.md#metadata-rollback`.
+
+use crate::core::branches::chunks::Cursor;
+use crate::core::calls::admin::AdminRequest;
+use crate::core::calls::closing::Arrival;
+use crate::service::{Service, ServiceEffect};
+use crate::state::MetaState;
+use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
+use proto::inventory::BranchInventory;
+use proto::{BranchId, CommitIndex, DriveId, MountId, NodeId, Span, Time};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// For how many minutes after the first inventory work waits for the others. A drive may never return.
+const HOLD_MINUTES: u64 = 10;
+/// The interval between requests for the same drive.
+const RETRY_INTERVAL: Span = Span::secs(2);
+/// For how long beyond `node_dead` work waits for a drive that neither reports nor is marked down.
+const REPORT_GRACE: Span = Span::secs(5);
+
+/// Returns whether the request allocates branch IDs, replica IDs or generations.
+fn issues_numbers(request: &AdminRequest) -> bool {
+    matches!(
+        request,
+        AdminRequest::VolumeCreate { .. }
+            | AdminRequest::VolumeClone { .. }
+            | AdminRequest::VolumeRollback { .. }
+            | AdminRequest::VolumeRewind { .. }
+            | AdminRequest::VolumeResize { .. }
+            | AdminRequest::VolumeGrow { .. }
+            | AdminRequest::SnapshotCreate { .. }
+    )
+}
+
+/// Returns the branch whose session sent the request.
+pub(crate) fn session_branch(request: &MetaRequest) -> Option<BranchId> {
+    match request {
+        MetaRequest::Detach { branch, .. }
+        | MetaRequest::HandOver { branch, .. }
+        | MetaRequest::Propose { branch, .. }
+        | MetaRequest::Chunks { branch, .. }
+        | MetaRequest::Created { branch, .. }
+        | MetaRequest::Views { branch, .. }
+        | MetaRequest::Sealed { branch, .. }
+        | MetaRequest::ReserveSpace { branch, .. }
+        | MetaRequest::Flattened { branch, .. }
+        | MetaRequest::WritesLost { branch, .. }
+        | MetaRequest::Shrunk { branch, .. } => Some(*branch),
+        _ => None,
+    }
+}
+
+/// The comparison of the drives with the metadata that this process has loaded.
+#[derive(Debug, Default)]
+pub(crate) struct RollbackCheck {
+    is_needed: bool,
+    /// The minutes of this process in which another leader has committed an entry.
+    followed_minutes: BTreeSet<u64>,
+    /// The state's version when this metad became the leader, or `None` on a follower.
+    led_from: Option<CommitIndex>,
+    expects_until: Time,
+    checked: BTreeSet<DriveId>,
+    first_checked_at: Option<Time>,
+    /// The inventory parts that have passed, for each mount of an unchecked drive.
+    parts: BTreeMap<(DriveId, Option<MountId>), BTreeSet<u32>>,
+    retry_at: BTreeMap<DriveId, Time>,
+    /// The drives for which an update was dropped.
+    missed_updates: BTreeSet<DriveId>,
+    are_timers_released: bool,
+    /// The requests that wait because they [issue numbers](issues_numbers).
+    held: Vec<Arrival>,
+    evidence: Option<String>,
+}
+
+impl RollbackCheck {
+    /// Returns the check of the state that was `loaded` from the disk. A new or restored cluster starts without one.
+    fn new(loaded: &MetaState) -> RollbackCheck {
+        RollbackCheck { is_needed: loaded.header().cluster.is_some(), ..RollbackCheck::default() }
+    }
+
+    /// Notes a committed entry. A leader commits one every minute unless it has found a rollback, so its long-time
+    /// followers need no check, which would slow down a failover.
+    pub(crate) fn on_commit(&mut self, now: Time) {
+        if self.is_needed && self.led_from.is_none() {
+            self.followed_minutes.insert(now.0 / Span::secs(60).0);
+            self.is_needed = self.followed_minutes.len() as u64 <= HOLD_MINUTES;
+        }
+    }
+
+    pub(crate) fn on_became_leader(&mut self, now: Time, state: &MetaState) {
+        self.led_from = Some(state.list_index());
+        self.expect_reports_from(now, state);
+    }
+
+    pub(crate) fn on_lost_leader(&mut self) {
+        self.led_from = None;
+    }
+
+    /// Returns whether timers or administrative requests are waiting.
+    pub(crate) fn is_holding(&self) -> bool {
+        !self.are_timers_released || !self.held.is_empty()
+    }
+
+    fn expect_reports_from(&mut self, now: Time, state: &MetaState) {
+        self.expects_until = now + state.settings().node_dead() + REPORT_GRACE;
+    }
+
+    /// Returns the order to report the node's unchecked drives. It starts no retry interval, because a drive that is
+    /// still mounting ignores the order.
+    pub(crate) fn on_watch_opened(
+        &mut self,
+        now: Time,
+        state: &MetaState,
+        node: NodeId,
+    ) -> Option<WatchUpdate> {
+        let own = state.drives().iter().filter(|(_, row)| row.node == node).map(|(drive, _)| *drive);
+        let drives: Vec<DriveId> = own.filter(|drive| self.is_unchecked(state, *drive)).collect();
+        if self.led_from.is_none() || drives.is_empty() {
+            return None;
+        }
+        self.retry_at.retain(|drive, _| !drives.contains(drive));
+        self.expect_reports_from(now, state);
+        Some(WatchUpdate::ReportInventory { drives, min_epoch: state.first_epoch() })
+    }
+
+    /// After a restore, a drive is expected to be ahead until the recovery has its inventory.
+    fn is_unchecked(&self, state: &MetaState, drive: DriveId) -> bool {
+        self.is_needed
+            && !self.checked.contains(&drive)
+            && state.drives().contains_key(&drive)
+            && state.recovery().is_none_or(|recovery| recovery.reported.contains(&drive))
+    }
+
+    fn may_hold(&self, now: Time) -> bool {
+        self.is_needed && self.first_checked_at.is_none_or(|at| now.since(at) < Span::secs(60 * HOLD_MINUTES))
+    }
+
+    /// Returns whether the drive will soon either report or be marked down.
+    fn is_expected(&self, now: Time, state: &MetaState, drive: DriveId) -> bool {
+        now < self.expects_until
+            && self.is_unchecked(state, drive)
+            && !state.drive_down(drive)
+            && !state.drives()[&drive].mounts.is_empty()
+    }
+
+    /// Returns whether requests that [issue numbers](issues_numbers) must wait.
+    fn expects_reports(&self, now: Time, state: &MetaState) -> bool {
+        self.may_hold(now) && state.drives().keys().any(|drive| self.is_expected(now, state, *drive))
+    }
+
+    /// Returns whether no drive has confirmed what the metadata says about the branch.
+    fn is_in_doubt(&self, now: Time, state: &MetaState, branch: BranchId) -> bool {
+        self.may_hold(now)
+            && match state.drives_of(branch).as_slice() {
+                [] => branch.0 > state.header().last_branch,
+                drives => drives.iter().all(|(drive, _)| self.is_unchecked(state, *drive)),
+            }
+    }
+
+    /// Returns whether the leader's schedules and expiries must wait.
+    pub(crate) fn holds_timers(&mut self, now: Time, state: &MetaState) -> bool {
+        self.are_timers_released = self.are_timers_released
+            || !(self.expects_reports(now, state)
+                || state.branches().keys().any(|branch| self.is_in_doubt(now, state, *branch)));
+        !self.are_timers_released
+    }
+
+    /// Returns whether the node must repeat the request later.
+    fn holds_request(&self, now: Time, state: &MetaState, request: &MetaRequest) -> bool {
+        match request {
+            MetaRequest::DriveMounted { node, drive, .. } => {
+                self.is_unchecked(state, *drive) && !state.is_on_other_node(*drive, *node)
+            }
+            MetaRequest::Attach { volume, .. } if self.may_hold(now) => {
+                state.resolve(volume).is_some_and(|branch| {
+                    self.is_in_doubt(now, state, branch)
+                        || state
+                            .drives_of(branch)
+                            .iter()
+                            .any(|(drive, _)| self.is_expected(now, state, *drive))
+                })
+            }
+            // The list must stay pending for `is_unknown_list`.
+            MetaRequest::RetentionStored { drive, .. } => self.is_unchecked(state, *drive),
+            // Guest writes wait for this request. A session that agrees with the metadata has no evidence to hide.
+            MetaRequest::Propose { branch, epoch, changes } if self.is_in_doubt(now, state, *branch) => {
+                let mut cursor = Cursor::default();
+                let mut number = |chunk| cursor.get(state, *branch, chunk).map(|known| known.number);
+                state.branches().get(branch).is_none_or(|row| row.epoch != *epoch)
+                    || changes.iter().any(|change| number(change.chunk) != Some(change.from))
+            }
+            _ => session_branch(request).is_some_and(|branch| self.is_in_doubt(now, state, branch)),
+        }
+    }
+
+    /// Returns whether the update must be dropped. The leader repeats all of these.
+    fn holds_update(&mut self, now: Time, state: &MetaState, update: &WatchUpdate) -> bool {
+        match update {
+            WatchUpdate::Delete { drive, .. } | WatchUpdate::Retention { drive, .. } => {
+                let is_unchecked = self.is_unchecked(state, *drive);
+                // An exempt drive stays exempt, because `led_from` no longer bounds its lists.
+                let drives = if is_unchecked { &mut self.missed_updates } else { &mut self.checked };
+                drives.insert(*drive);
+                is_unchecked
+            }
+            WatchUpdate::Fenced { branch, .. } | WatchUpdate::Resized { branch, .. } => {
+                self.is_in_doubt(now, state, *branch)
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the order to report those unchecked drives that `request` shows to be mounted.
+    fn ask(
+        &mut self,
+        now: Time,
+        state: &MetaState,
+        from: NodeId,
+        request: &MetaRequest,
+    ) -> Option<WatchUpdate> {
+        let mut drives = match request {
+            MetaRequest::DriveMounted { drive, .. } => vec![*drive],
+            MetaRequest::Heartbeat { drives, .. } => drives.iter().map(|status| status.drive).collect(),
+            _ => return None,
+        };
+        drives.retain(|drive| {
+            self.is_unchecked(state, *drive)
+                && !state.is_on_other_node(*drive, from)
+                && self.retry_at.get(drive).is_none_or(|at| *at <= now)
+        });
+        self.retry_at.extend(drives.iter().map(|drive| (*drive, now + RETRY_INTERVAL)));
+        (!drives.is_empty()).then(|| WatchUpdate::ReportInventory { drives, min_epoch: state.first_epoch() })
+    }
+
+    /// Examines a part of an inventory. Returns whether the drive has now passed, and has missed updates meanwhile.
+    ///
+    /// # Errors
+    /// Returns the evidence if the drive is ahead of `state`, which must include everything that is committed.
+    fn examine(&mut self, now: Time, state: &MetaState, request: &MetaRequest) -> Result<bool, String> {
+        let MetaRequest::Inventory { node, drive, mounts, part, parts, branches, .. } = request else {
+            return Ok(false);
+        };
+        let is_wanted = self.is_unchecked(state, *drive) && !state.is_on_other_node(*drive, *node);
+        let Some(led_from) = self.led_from.filter(|_| is_wanted) else { return Ok(false) };
+        for stored in branches {
+            if let Some(change) = unknown_change(state, led_from, *drive, stored) {
+                return Err(format!(
+                    "drive {} on {} records {change} of volume {}, which the metadata lacks",
+                    state.whole_drive(*drive),
+                    state.node_name(*node),
+                    stored.label.name
+                ));
+            }
+        }
+        // The other parts are on their way, and another request would repeat all of them.
+        self.retry_at.insert(*drive, now + RETRY_INTERVAL);
+        let passed = self.parts.entry((*drive, mounts.last().copied())).or_default();
+        passed.insert(*part);
+        if !(0..*parts).all(|part| passed.contains(&part)) {
+            return Ok(false);
+        }
+        self.parts.retain(|(other, _), _| other != drive);
+        self.checked.insert(*drive);
+        self.first_checked_at.get_or_insert(now);
+        Ok(self.missed_updates.remove(drive))
+    }
+}
+
+/// Names a change that the drive has stored although `state` has not made it. Each number that is compared is committed
+/// before any drive learns it, and never decreases.
+fn unknown_change(
+    state: &MetaState,
+    led_from: CommitIndex,
+    drive: DriveId,
+    stored: &BranchInventory,
+) -> Option<&'static str> {
+    if stored.branch.0 > state.header().last_branch {
+        return Some("the creation");
+    }
+    if stored.replicas.iter().any(|replica| replica.incarnation.0 > state.header().last_incarnation) {
+        return Some("a new replica");
+    }
+    let row = state.branches().get(&stored.branch).filter(|_| !state.is_frozen(stored.branch))?;
+    let mut cursor = Cursor::default();
+    stored.replicas.iter().find_map(|replica| {
+        let known = cursor.get(state, stored.branch, replica.chunk)?;
+        // A leftover may stem from metadata that was lost before a restore.
+        if known.member(drive)?.location.incarnation != replica.incarnation {
+            None
+        } else if stored.epoch > row.epoch {
+            Some("an attachment")
+        } else if is_unknown_list(state, led_from, drive, stored) {
+            Some("a change to the snapshots, name or size")
+        } else {
+            // A replica is created before its first configuration is committed.
+            (replica.configuration.number.0 > known.number.0.max(1))
+                .then_some("a change to the in-sync replicas")
+        }
+    })
+}
+
+/// Returns whether no leader can have derived the drive's retention list from `state`, which must have the branch.
+///
+/// This leader has sent the drive no list. Its predecessor, however, may apply entries beyond `led_from` and send the
+/// pending lists before it notices that it was deposed.
+fn is_unknown_list(
+    state: &MetaState,
+    led_from: CommitIndex,
+    drive: DriveId,
+    stored: &BranchInventory,
+) -> bool {
+    let list = &stored.retention;
+    list.index > led_from
+        && (list.index > state.list_index()
+            || list.head > state.branches()[&stored.branch].generation
+            || !state.pending_lists().contains_key(&(drive, stored.branch)))
+}
+
+impl Service {
+    /// Returns the service of a process that has `loaded` its state from a disk, which may have been rolled back.
+    pub fn restarted(loaded: &MetaState) -> Service {
+        let mut service = Service::new();
+        service.rollback = RollbackCheck::new(loaded);
+        service
+    }
+
+    /// Describes the change that a drive has and the metadata lacks, if one was found. The service then never leads
+    /// again. The I/O layer must store this, because a restart could hide the evidence.
+    pub fn rollback_evidence(&self) -> Option<&str> {
+        self.rollback.evidence.as_deref()
+    }
+
+    /// Shows a node's request to the check. Returns the response if the request must go no further.
+    pub(crate) fn check_rollback(
+        &mut self,
+        state: &MetaState,
+        from: NodeId,
+        request: &MetaRequest,
+    ) -> Option<MetaResponse> {
+        if !self.leader || !self.rollback.is_needed {
+            return None;
+        }
+        let watcher = self.watch.watcher(from);
+        if watcher.is_some()
+            && let Some(order) = self.rollback.ask(self.now, state, from, request)
+        {
+            self.push(from, order);
+        }
+        match (self.rollback.examine(self.now, state, request), watcher) {
+            (Err(evidence), _) => {
+                self.rollback.evidence = Some(evidence);
+                self.step_down(state);
+            }
+            // This makes the dropped updates due at once.
+            (Ok(true), Some(process)) => self.watch.open(from, process),
+            (Ok(_), _) => {}
+        }
+        if let MetaRequest::Inventory { drive, .. } = request {
+            // Only a recovery needs inventories in the log.
+            let is_recovering = state.recovery().is_some_and(|r| !r.reported.contains(drive));
+            return (!is_recovering).then_some(MetaResponse::Ok);
+        }
+        self.rollback.holds_request(self.now, state, request).then_some(MetaResponse::Unavailable)
+    }
+
+    /// Handles an administrative request, or queues it if it could hide the evidence of a rollback.
+    pub(crate) fn handle_or_hold(&mut self, state: &MetaState, arrival: Arrival) {
+        if self.leader && issues_numbers(&arrival.request) && self.rollback.expects_reports(self.now, state) {
+            self.rollback.held.push(arrival);
+        } else {
+            self.admin_request(state, arrival);
+        }
+    }
+
+    /// Examines the held requests again. After the loss of leadership, this redirects them.
+    pub(crate) fn maintain_held(&mut self, state: &MetaState) {
+        for arrival in std::mem::take(&mut self.rollback.held) {
+            self.handle_or_hold(state, Arrival { at: self.now, ..arrival });
+        }
+    }
+
+    pub(crate) fn drop_held_updates(&mut self, state: &MetaState) {
+        self.effects.retain(|effect| match effect {
+            ServiceEffect::Push { update, .. } => !self.rollback.holds_update(self.now, state, update),
+            _ => true,
+        });
+    }
+}

@@ -1,0 +1,69 @@
+//! Bad blocks: maintenance sessions for the repair of detached volumes, and the events that record
+//! corruption.
+//!
+//! See `docs/internals/consistency.md#corruption-and-repair`.
+
+use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::{AdminRequest, AdminResponse};
+use proto::control::{BadBlockCount, Corruption, MetaRequest};
+use proto::{BranchId, Epoch, NodeId, RequestId, Span};
+use schema::v1::WaitFor;
+
+fn ready(fleet: &mut Fleet) -> BranchId {
+    let branch = fleet.create("v", 10);
+    fleet.until("ready", 5, |fleet| fleet.has_reached("v", WaitFor::Ready));
+    fleet.settle(5);
+    branch
+}
+
+#[test]
+fn a_maintenance_session_starts_only_while_a_drive_requests_repair() {
+    let mut fleet = Fleet::new(3);
+    let branch = ready(&mut fleet);
+    let epoch = |fleet: &Fleet| fleet.state.branches()[&branch].epoch;
+    assert_eq!(epoch(&fleet), Epoch(1));
+    let damage = |needs_session| vec![BadBlockCount { branch, blocks: 3, needs_session }];
+    fleet.damage.insert(NodeId(2), damage(true));
+    fleet.until("a session", 5, |fleet| epoch(fleet) == Epoch(2));
+    fleet.damage.insert(NodeId(2), damage(false));
+    fleet.settle(10);
+    let before = fleet.log.len();
+    let last = epoch(&fleet);
+    fleet.run(Span::secs(90));
+    assert_eq!((fleet.log.len(), epoch(&fleet)), (before, last), "bad blocks alone start no further session");
+    let AdminResponse::Drives(drives) = fleet.admin(AdminRequest::DriveList).unwrap() else {
+        panic!("drives")
+    };
+    assert_eq!(drives.iter().map(|d| d.bad_blocks).collect::<Vec<_>>(), [0, 3, 0]);
+    let show = AdminRequest::VolumeShow { name: "v".into() };
+    let AdminResponse::Volume(v) = fleet.admin(show).unwrap() else { panic!("a volume") };
+    assert_eq!(v.bad_blocks, 3);
+}
+
+#[test]
+fn a_repeated_corruption_report_is_logged_once() {
+    let mut fleet = Fleet::new(3);
+    let branch = ready(&mut fleet);
+    let reports = [
+        (1, Corruption::Drive { drive: drive(2), found: 5, repaired: 4 }),
+        (1, Corruption::Drive { drive: drive(2), found: 5, repaired: 4 }),
+        (2, Corruption::Unrecoverable { blocks: 1, first_offset: 4096 }),
+    ];
+    for (id, corruption) in reports {
+        let request = RequestId(1 << 100 | id);
+        fleet.send(NodeId(2), Purpose::Other, MetaRequest::Corruption { request, branch, corruption });
+    }
+    let AdminResponse::Events(events) = fleet.admin(AdminRequest::Events { after: 0, limit: 2 }).unwrap()
+    else {
+        panic!("events")
+    };
+    let texts: Vec<&str> = events.iter().map(|e| e.text.as_str()).collect();
+    assert!(
+        texts[0].starts_with("Volume v: 5 bad blocks found on ") && texts[0].contains(", 4 repaired"),
+        "{texts:?}"
+    );
+    assert!(
+        texts[1].starts_with("Volume v: no replica has an intact copy of 1 block, starting at byte 4096"),
+        "{texts:?}"
+    );
+}

@@ -1,0 +1,10 @@
+//! Tests of nodes and drives.
+
+mod corruption;
+mod drive_usage;
+mod flapping;
+pub(crate) mod maintenance;
+mod nodes;
+mod rollback;
+mod slices;
+mod versions;

@@ -1,0 +1,322 @@
+//! Nodes and drives: joining, identity, liveness, mount histories and removal.
+//!
+//! Each test applies commands to a [`World`] and checks the exact response, also for duplicate and delayed
+//! commands.
+
+use crate::core::branches::rows::DownCause;
+use crate::core::commands::event::EventKind;
+use crate::testing::*;
+use crate::{AdminRefusal, AdminResponse, Op};
+use errors::ErrorCode;
+use proto::MemberState::{InSync, Stale};
+use proto::control::{ChangeCause, MetaRefusal, MetaResponse};
+use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber};
+use schema::refusal::ObjectKind;
+
+#[test]
+fn a_node_is_known_by_its_identity() {
+    let mut world = World::with_nodes(1);
+    let join = |name: &str, identity| Op::NodeAdd {
+        name: name.into(),
+        zone: "z1".into(),
+        address: "10.9.9.9:1".into(),
+        identity,
+    };
+    let b = AdminResponse::NodeAdded { node: NodeId(2), cluster: ClusterId(77) };
+    assert_eq!(world.admin(join("b", 2)), Ok(b.clone()));
+    assert_eq!(world.admin(join("b", 2)), Ok(b), "the same node may join again");
+    assert_eq!(
+        world.refusal_code(join("b", 3)),
+        ErrorCode::NODE_ID_IN_USE,
+        "the name belongs to another identity"
+    );
+    assert_eq!(world.admin(join("node-1", 1)).map(|_| ()), Ok(()));
+    assert_eq!(world.state.nodes()[&NodeId(1)].address, "10.9.9.9:1", "rejoining updates the address");
+    assert!(world.state.node_down(NodeId(2)), "a node is down until its first heartbeat");
+}
+
+#[test]
+fn a_node_belongs_to_the_state_directory_that_registered_first() {
+    let mut world = World::with_nodes(1);
+    let add = |name| node_add_op(name, "127.0.0.1:0", 0);
+    let node = NodeId(2);
+    let register = |identity, address: &str, process| Op::NodeRegister {
+        node,
+        zone: String::new(),
+        address: address.into(),
+        identity,
+        process: ProcessNumber(process),
+    };
+    let known = AdminResponse::NodeAdded { node, cluster: ClusterId(77) };
+    assert_eq!(world.admin(register(5, "a:1", 1)), err_not_found(ObjectKind::Node, "n2"));
+    assert_eq!(world.admin(add("b")), Ok(known.clone()));
+    assert_eq!(world.admin(add("b")), err_exists(ObjectKind::Node, "b"), "identity 0 never matches");
+    assert_eq!(
+        world.admin(register(5, "a:1", 1)),
+        Ok(known.clone()),
+        "the first registration claims the node"
+    );
+    world.up(2, 1);
+    assert_eq!(world.admin(register(5, "a:2", 2)), Ok(known.clone()), "the owner may change its address");
+    let other = |up| AdminRefusal::NodeIdentityMismatch {
+        name: "b".into(),
+        node,
+        known: "a:2".into(),
+        address: "c:1".into(),
+        up,
+    };
+    assert_eq!(world.admin(register(6, "c:1", 1)), Err(other(true)));
+    assert!(
+        other(true).failure().message.contains("c:1") && other(true).failure().message.contains("a:2"),
+        "the message names both addresses"
+    );
+    assert_eq!(world.state.nodes()[&node].address, "a:2", "a refusal changes nothing");
+    world.down(2);
+    assert_eq!(world.admin(register(6, "c:1", 9)), Err(other(false)), "refused even while the owner is down");
+    assert_eq!(
+        world.refusal_code(register(6, "a:2", 1)),
+        ErrorCode::NODE_ID_IN_USE,
+        "the process number restarted at 1"
+    );
+    assert_eq!(
+        world.refusal_code(register(7, "a:2", 2)),
+        ErrorCode::NODE_ID_IN_USE,
+        "restarts do not earn a node's identity"
+    );
+    world.up(2, 2);
+    assert_eq!(
+        world.refusal_code(register(5, "a:1", 1)),
+        ErrorCode::NODE_ID_IN_USE,
+        "a superseded process is refused"
+    );
+    assert_eq!(world.state.nodes()[&node].identity, 5);
+}
+
+#[test]
+fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one() {
+    let mut world = World::with_nodes(1);
+    let node = NodeId(1);
+    let join = |identity| node_add_op("node-1", "new:1", identity);
+    let old_host = || Op::NodeRegister {
+        node,
+        zone: String::new(),
+        address: "old:1".into(),
+        identity: 1,
+        process: ProcessNumber(500),
+    };
+    assert_eq!(
+        world.refusal_code(Op::NodeReadmit { node }),
+        ErrorCode::READMIT_WHILE_UP,
+        "a live host keeps its node"
+    );
+    world.down(1);
+    assert_eq!(
+        world.refusal_code(join(8)),
+        ErrorCode::NODE_ID_IN_USE,
+        "being down does not release the node"
+    );
+    assert_eq!(world.admin(Op::NodeReadmit { node }), Ok(AdminResponse::Done));
+    assert_eq!(world.refusal_code(old_host()), ErrorCode::NODE_ID_IN_USE);
+    for _retry in 0..2 {
+        assert_eq!(world.admin(join(8)), Ok(AdminResponse::NodeAdded { node, cluster: ClusterId(77) }));
+    }
+    assert_eq!([world.refusal_code(join(9)), world.refusal_code(old_host())], [ErrorCode::NODE_ID_IN_USE; 2]);
+    assert_eq!(world.state.nodes()[&node].address, "new:1");
+    assert_eq!(world.state.drives()[&drive_of(1)].node, node, "the node keeps its drives");
+}
+
+#[test]
+fn a_node_is_removed_when_it_is_down_and_empty() {
+    let (mut world, volume, _) = World::with_volume(4, MIB);
+    let remove = |n| Op::NodeRemove { node: NodeId(n) };
+    let holds = AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name: "node-1".into(), replicas: 1 };
+    assert_eq!(world.admin(remove(1)), Err(holds));
+    assert_eq!(world.admin(remove(4)), Err(AdminRefusal::NodeUp { name: "node-4".into() }));
+    world.down(4);
+    assert_eq!(world.admin(remove(4)), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(remove(4)), err_not_found(ObjectKind::Node, "n4"));
+    assert!(!world.state.drives().contains_key(&drive_of(4)), "the node's drives are removed too");
+    assert_eq!(
+        world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: false }),
+        Ok(AdminResponse::Done)
+    );
+    world.down(1);
+    assert_eq!(world.admin(remove(1)), Ok(AdminResponse::Done), "pending garbage does not block removal");
+    assert!(world.state.garbage(drive_of(1), 10).is_empty());
+}
+
+#[test]
+fn liveness_commands_apply_only_at_the_expected_change_count() {
+    let mut world = World::with_nodes(1);
+    let node = NodeId(1);
+    let expected_changes = world.state.nodes()[&node].changes;
+    let down = Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat };
+    assert!(world.internal(down.clone()));
+    assert!(!world.internal(down.clone()), "duplicate");
+    assert!(world.state.drive_down(drive_of(1)) && world.state.drives_down() == vec![drive_of(1)]);
+    world.up(1, 1);
+    assert!(!world.internal(down), "delayed command");
+    assert!(!world.state.node_down(node));
+    let expected_changes = world.state.nodes()[&node].changes;
+    assert!(
+        !world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(1) }),
+        "the process is already known"
+    );
+    assert!(
+        world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(2) }),
+        "a newer process is recorded"
+    );
+    let expected_changes = world.state.nodes()[&node].changes;
+    assert!(
+        !world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(1) }),
+        "an older process is ignored"
+    );
+
+    let drive = drive_of(1);
+    let expected_changes = world.state.drives()[&drive_of(1)].changes;
+    assert!(world.internal(Op::DriveDown { drive, expected_changes }));
+    assert!(world.state.drive_down(drive));
+    assert!(!world.internal(Op::DriveUp { drive, expected_changes }), "the change count is outdated");
+    assert!(world.internal(Op::DriveUp { drive, expected_changes: expected_changes + 1 }));
+    assert!(!world.internal(Op::DriveDown { drive, expected_changes }), "delayed command");
+    assert!(!world.state.drive_down(drive));
+}
+
+#[test]
+fn a_drive_is_confirmed_only_if_its_mount_history_matches() {
+    let mut world = World::with_nodes(1);
+    let (drive, confirmed) = (drive_of(1), MetaResponse::DriveConfirmed { drive: drive_of(1) });
+    assert_eq!(world.mount(1, &[1, 20]), confirmed);
+    assert_eq!(world.mount(1, &[1, 20, 30]), confirmed);
+    assert_eq!(world.mount(1, &[1, 20]), confirmed, "a delayed duplicate of an older mount changes nothing");
+    assert_eq!(world.state.drives()[&drive].mounts.last(), Some(&MountId(30)));
+    assert_eq!(world.mount(1, &[20, 30, 31, 32]), confirmed, "a mount with a lost response is tolerated");
+    assert_eq!(world.mount(1, &[1, 20, 99]), MetaResponse::Refused(MetaRefusal::RolledBack), "rolled back");
+    assert_eq!(
+        world.mount(1, &[1, 20, 30, 31, 32, 33]),
+        MetaResponse::Refused(MetaRefusal::RolledBack),
+        "the refusal is permanent"
+    );
+    let other = Op::DriveMounted {
+        node: NodeId(1),
+        drive: DriveId(9),
+        mounts: vec![MountId(1)],
+        capacity: 1,
+        path: String::new(),
+        orphans: vec![],
+        unknown: 0,
+    };
+    assert_eq!(world.node(other), MetaResponse::Refused(MetaRefusal::UnknownDrive));
+}
+
+#[test]
+fn a_drive_belongs_to_one_node() {
+    let mut world = World::with_nodes(2);
+    let add = |node| Op::DriveAdd { node: NodeId(node), drive: drive_of(1), capacity: 1, path: "p".into() };
+    assert_eq!(world.admin(add(1)), Ok(AdminResponse::Done), "duplicate");
+    let other = AdminRefusal::DriveOnOtherNode { drive: drive_of(1), node: NodeId(1), name: "node-1".into() };
+    assert_eq!(world.admin(add(2)), Err(other));
+    assert_eq!(world.admin(add(9)), err_not_found(ObjectKind::Node, "n9"));
+}
+
+#[test]
+fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
+    let (mut world, _, branch) = World::with_volume(3, 32 * MIB);
+    let epoch = world.guest(branch, 1).epoch;
+    // Leave node 1 as the only in-sync replica of chunk 1.
+    let config = world.config(branch, 1);
+    let alone =
+        change(&config, 1, ChangeCause::Disconnected, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
+    world.propose(branch, epoch, vec![alone]);
+    let before = [world.config(branch, 0), world.config(branch, 1)];
+    assert_eq!(world.mount(1, &[500]), MetaResponse::Refused(MetaRefusal::RolledBack));
+    let c0 = world.config(branch, 0);
+    assert_eq!(states(&c0), vec![Stale, InSync, InSync]);
+    assert_eq!(c0.number, before[0].number.next());
+    assert_eq!(
+        world.config(branch, 1),
+        before[1],
+        "the last in-sync replica is left for an operator to decide on"
+    );
+    assert!(world.state.drive_down(drive_of(1)));
+    let last = world.state.events().values().last().unwrap();
+    let expected =
+        EventKind::DriveRolledBack { drive: drive_of(1), node: "node-1".into(), stale: 1, last: 1 };
+    assert_eq!(last.kind, expected);
+}
+
+#[test]
+fn a_retired_drive_is_removed_when_empty() {
+    let mut world = World::with_nodes(4);
+    world.volume("v", MIB, &[1, 2, 3]);
+    let retire = |n, retire| Op::DriveRetire { drive: drive_of(n), retire };
+    let remove = |n| Op::DriveRemove { drive: drive_of(n) };
+    let in_use = AdminRefusal::NotDrained { noun: ObjectKind::Drive, name: drive_of(4).to_string() };
+    assert_eq!(world.admin(remove(4)), Err(in_use));
+    assert_eq!(world.admin(retire(4, true)), Ok(AdminResponse::JobStarted { job: JobId(1) }));
+    assert_eq!(world.admin(remove(4)), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(retire(1, true)), Ok(AdminResponse::JobStarted { job: JobId(2) }));
+    let add = Op::DriveAdd { node: NodeId(4), drive: drive_of(4), capacity: 1, path: "p".into() };
+    let removed = Err(AdminRefusal::DriveRemoved { drive: drive_of(4) });
+    assert_eq!(world.admin(add), removed, "a removed drive cannot be added again");
+    assert_eq!(world.mount(4, &[1]), MetaResponse::Refused(MetaRefusal::Removed { drive: drive_of(4) }));
+    let holds =
+        AdminRefusal::HoldsReplicas { noun: ObjectKind::Drive, name: drive_of(1).to_string(), replicas: 1 };
+    assert_eq!(world.admin(remove(1)), Err(holds));
+    let create = world.create_op("w", MIB, &[1, 2, 3]);
+    assert_eq!(
+        world.admin(create),
+        Err(AdminRefusal::PlacementOutdated),
+        "a retired drive gets no new replicas"
+    );
+}
+
+#[test]
+fn a_renamed_node_takes_its_metad_along_and_frees_its_old_name() {
+    use crate::features::access::{EnrolledMetad, StoredAuthority};
+    let mut world = World::with_nodes(2);
+    let metad = EnrolledMetad { name: "node-1".into(), address: "a:1".into(), key: 9 };
+    world.state.found(1, metad, StoredAuthority { key: vec![1], certificate: vec![2] });
+    let rename =
+        |node, from: &str, to: &str| Op::NodeRename { node: NodeId(node), from: from.into(), to: to.into() };
+    assert_eq!(world.admin(rename(1, "node-1", "new")), Ok(AdminResponse::Done));
+    assert_eq!(world.state.node_named("new"), Some(NodeId(1)));
+    assert_eq!(world.state.access().metads()[&1].name, "new");
+    assert_eq!(world.admin(rename(2, "node-2", "new")), err_exists(ObjectKind::Node, "new"));
+    assert_eq!(world.admin(rename(2, "node-2", "node-1")), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(rename(1, "node-1", "late")), err_not_found(ObjectKind::Node, "node-1"));
+}
+
+#[test]
+fn a_drive_moves_only_if_it_is_down_and_current_and_keeps_its_replicas() {
+    let (mut world, _, branch) = World::with_volume(4, 32 * MIB);
+    let epoch = world.guest(branch, 1).epoch;
+    world.set_member(branch, 1, 3, Stale);
+    let old = world.config(branch, 0).members[2].location;
+    assert!(world.admin(drive_move_op(3, 4, 3)).is_err(), "the drive is in use");
+    world.down(3);
+    assert!(world.admin(drive_move_op(3, 4, 99)).is_err(), "the last mount is missing");
+    for _ in 0..2 {
+        assert_eq!(world.admin(drive_move_op(3, 4, 3)), Ok(AdminResponse::Done));
+    }
+    assert_eq!(
+        world.config(branch, 0).members[2].location,
+        proto::ReplicaLocation { node: NodeId(4), ..old }
+    );
+    assert_eq!(world.states(branch, 0), [InSync; 3]);
+    assert_eq!(world.states(branch, 1), [InSync, InSync, Stale]);
+    assert_eq!(world.state.garbage_count(drive_of(3)), 0);
+    assert!(world.state.drive_down(drive_of(3)), "the new node has not mounted it yet");
+    assert_eq!(world.mount(3, &[3, 4]), MetaResponse::Refused(MetaRefusal::UnknownDrive));
+
+    assert!(world.epoch(branch) > epoch && world.state.branches()[&branch].guest().is_some());
+    assert!(is_attached(&world.resume(branch, 1, epoch.0)));
+}
+
+#[test]
+fn a_moved_replica_leaves_a_node_that_has_another_one() {
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
+    world.down(3);
+    assert_eq!(world.admin(drive_move_op(3, 1, 3)), Ok(AdminResponse::Done));
+    assert_eq!(world.states(branch, 0), [InSync, InSync, proto::MemberState::Leaving]);
+}

@@ -1,0 +1,10 @@
+//! Decides on which drives replicas belong, and moves them there.
+
+mod moves;
+pub(crate) mod pacing;
+mod planned;
+pub mod planner;
+pub mod pools;
+pub(crate) mod reservations;
+#[cfg(test)]
+mod tests;

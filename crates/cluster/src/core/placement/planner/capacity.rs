@@ -1,0 +1,124 @@
+//! Predicts whether missing replicas can be rebuilt on other nodes.
+//!
+//! Status output uses this so that it does not announce a rebuild that cannot happen. It applies the same
+//! test as the planner, but once for all chunks with the same layout and placement.
+
+use crate::core::branches::chunks::is_healthy;
+use crate::core::calls::lookup::nodes_and_zones;
+use crate::core::placement::planner::relocate::{Placers, Relocation};
+use crate::core::placement::planner::{ChunkAssessment, DriveConditions};
+use crate::core::placement::pools::rules::Placements;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::{BranchId, DriveId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The demand for new replicas, and the part of it that cannot be met.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Capacity {
+    /// The number of chunks that need a new replica.
+    pub(crate) chunks: u32,
+    /// The number of those chunks for which no other node has a usable drive.
+    pub(crate) unplaceable: u32,
+}
+
+impl Capacity {
+    /// Returns `plan`, the description of the rebuild, corrected for the chunks that cannot be placed.
+    /// `instead` is the remedy to offer as an alternative to adding a node.
+    pub(crate) fn describe(self, plan: String, instead: &str) -> String {
+        match self {
+            Capacity { unplaceable: 0, .. } => plan,
+            Capacity { chunks, unplaceable } if unplaceable == chunks => {
+                format!("no other node has capacity: add a node, or {instead}")
+            }
+            Capacity { chunks, unplaceable } => format!(
+                "{plan}, but no other node has capacity for {unplaceable} of {}: add a node, or {instead}",
+                proto::text::count(chunks, "chunk")
+            ),
+        }
+    }
+}
+
+/// The branches to assess.
+#[derive(Clone, Copy)]
+pub(crate) enum Branches<'a> {
+    One(BranchId),
+    All(&'a Placements),
+}
+
+impl Service {
+    /// Assesses the branches as if the `lost` drives were out. If `lost` is empty,
+    /// assesses the replicas that are missing now.
+    pub(crate) fn capacity_without(
+        &self,
+        state: &MetaState,
+        conditions: &DriveConditions,
+        lost: &BTreeSet<DriveId>,
+        assessed: Branches,
+    ) -> Capacity {
+        let out = conditions.out.union(lost).copied().collect();
+        let without = DriveConditions { out, mass_failure: false, ..conditions.clone() };
+        let mut placers = Placers::new(self.candidates(state, 1));
+        let mut capacity = Capacity::default();
+        for (layout, branches) in state.index().layouts.iter() {
+            let is_affected = match lost.is_empty() {
+                true => !is_healthy(&layout.example(), layout.copies),
+                false => layout.drives().any(|drive| lost.contains(&drive)),
+            };
+            if !is_affected {
+                continue;
+            }
+            let config = layout.example();
+            let groups = match assessed {
+                Branches::One(branch) => {
+                    Vec::from_iter(branches.iter().copied().find(|(id, _)| *id == branch))
+                }
+                Branches::All(placements) => group_alike(state, placements, branches),
+            };
+            for (branch, chunks) in groups {
+                let assessment =
+                    ChunkAssessment::of(&config, layout.copies, &without.for_branch(state, branch));
+                if !assessment.missing || assessment.reassignment.is_some() {
+                    continue;
+                }
+                capacity.chunks = capacity.chunks.saturating_add(chunks);
+                let (kept, _) = nodes_and_zones(state, &assessment.kept);
+                if !placers.of(state, branch).has_candidate(&kept, |d| config.member(d).is_none()) {
+                    capacity.unplaceable = capacity.unplaceable.saturating_add(chunks);
+                }
+            }
+        }
+        capacity
+    }
+
+    /// Assesses the loss of the given drives for all branches that they store.
+    pub(crate) fn capacity_to_evacuate(
+        &self,
+        state: &MetaState,
+        conditions: &DriveConditions,
+        lost: &BTreeSet<DriveId>,
+        placements: &Placements,
+    ) -> Capacity {
+        if lost.is_empty() {
+            return Capacity::default();
+        }
+        self.capacity_without(state, conditions, lost, Branches::All(placements))
+    }
+}
+
+/// Sums the chunks of the branches that the planner treats alike. Returns one branch of each group with the sum.
+fn group_alike(
+    state: &MetaState,
+    placements: &Placements,
+    chunks: &[(BranchId, u32)],
+) -> Vec<(BranchId, u32)> {
+    let may_relocate = state.has_placements() && !state.index().moves.is_empty();
+    let mut groups = BTreeMap::new();
+    for &(branch, count) in chunks {
+        let is_relocating = may_relocate && Relocation::of(state, branch).is_some();
+        let key = (placements.number(branch), is_relocating.then_some(branch));
+        let (_, sum) = groups.entry(key).or_insert((branch, 0_u32));
+        *sum = sum.saturating_add(count);
+    }
+    groups.into_values().collect()
+}

@@ -1,0 +1,843 @@
+//! The planner compares the desired state with the actual state, and proposes commands that close the gap.
+//!
+//! In the desired state, every branch with pending work has a session, and every chunk has exactly its number
+//! of copies on drives that are not *out*. A drive is out if it or its node is being drained, it was rolled
+//! back, it has failed, or it has been down for longer than `down_out` while its node is not in maintenance.
+//! During a mass failure, being down or failed does not make a drive out.
+//!
+//! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch`
+//! assigns a maintenance session if needed, and then adds or removes replicas according to a
+//! `ChunkAssessment`. The session copies the data. Every command carries the state that the planner saw, so
+//! an outdated plan has no effect. Where a limit makes work wait, `priority` decides the order.
+
+mod balance;
+pub(crate) mod capacity;
+mod follow;
+mod loads;
+pub mod placement;
+mod priority;
+mod provision;
+pub(crate) mod relocate;
+
+use crate::core::branches::rows::{Branch, Phase};
+use crate::core::calls::ids::ProposalKey;
+use crate::core::calls::lookup::nodes_and_zones;
+use crate::core::commands::command::{Op, PlaceItem, PruneItem};
+use crate::core::jobs::progress::ResyncWatchdog;
+use crate::core::placement::planner::balance::Balance;
+use crate::core::placement::planner::follow::Follow;
+use crate::core::placement::planner::placement::Placer;
+use crate::core::placement::planner::priority::{SessionQueue, chunks_in_need, layouts_in_need};
+use crate::core::placement::planner::relocate::{Placers, Relocation};
+use crate::core::tables::changelog::Change;
+use crate::features::volumes::commands::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::control::SessionKind;
+use proto::limits::MEMBERS_MAX;
+use proto::{
+    BranchId, ChunkIndex, Configuration, DriveId, LogIndex, Map, Member, MemberState, NodeId, Span, Time,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of chunks in one command.
+const ITEMS_MAX: usize = 256;
+/// The maximum number of chunks of one branch that resync at a time.
+const RESYNCING_MAX: usize = 256;
+/// The maximum number of branches handled in one pass.
+const BRANCHES_MAX: usize = 512;
+
+#[derive(Debug, Default)]
+pub(crate) struct Planner {
+    /// The log index up to which changes have been queued.
+    seen: LogIndex,
+    started: bool,
+    /// The branches to plan.
+    queue: BTreeSet<BranchId>,
+    /// The branch at which the next scan continues.
+    cursor: BranchId,
+    /// When the next scan is due.
+    next_scan: Time,
+    /// When the next pass over the queue is due.
+    next_check: Time,
+    /// When each branch was last planned, within `BRANCH_INTERVAL`.
+    planned: BTreeMap<BranchId, Time>,
+    /// The current assignments, and when this leader first saw each.
+    assigned: BTreeMap<BranchId, (NodeId, Time)>,
+    /// When each branch's guest session was first seen to be dead.
+    guest_lost_at: BTreeMap<BranchId, Time>,
+    /// The branches for which a request needs a session, and when it asked.
+    wanted: BTreeMap<BranchId, Time>,
+    sessions: SessionQueue,
+    pub(crate) balance: Balance,
+    follow: Follow,
+    watchdog: ResyncWatchdog,
+    pub(crate) versions: MixedVersions,
+}
+
+impl Planner {
+    /// Withdraws the request of [`want_session`](Self::want_session).
+    pub(crate) fn release_session(&mut self, branch: BranchId) {
+        self.wanted.remove(&branch);
+    }
+
+    /// Requests a session for the branch, on behalf of an administrative request.
+    pub(crate) fn want_session(&mut self, branch: BranchId, now: Time) {
+        self.wanted.insert(branch, now);
+        self.planned.remove(&branch);
+        self.queue.insert(branch);
+        self.next_check = now;
+    }
+    /// Queues the branches for immediate planning.
+    pub(crate) fn enqueue(&mut self, branches: &[BranchId], now: Time) {
+        self.queue.extend(branches);
+        self.next_check = now;
+    }
+    /// Returns for how long the branch's resync has made no progress, if it counts as stalled.
+    pub(crate) fn stalled(&self, branch: BranchId, now: Time) -> Option<Span> {
+        self.watchdog.stalled(branch, now)
+    }
+    pub(crate) fn next_wake(&self) -> Time {
+        let look = if self.queue.is_empty() { Time::NEVER } else { self.next_check };
+        self.next_scan.min(look)
+    }
+}
+
+/// The condition of all drives at the time of planning.
+#[derive(Clone)]
+pub(crate) struct DriveConditions {
+    /// Drives whose replicas must be rebuilt elsewhere.
+    pub(crate) out: BTreeSet<DriveId>,
+    /// Drives that have no space for a resync.
+    pub(crate) full: BTreeSet<DriveId>,
+    pub(crate) down: BTreeSet<DriveId>,
+    pub(crate) mass_failure: bool,
+    /// Set while planning a branch whose resync has stalled. Its stale replicas are then replaced.
+    pub(crate) stalled: bool,
+    /// While planning a branch with one copy per zone, the zones of its drives that are in their place.
+    pub(crate) zones: BTreeMap<DriveId, String>,
+}
+
+/// Returns whether the member's node has another in-sync replica of the chunk that stays. Two replicas on one
+/// node count as one copy, because they fail together.
+fn shares_node_with_member(config: &Configuration, m: &Member, conditions: &DriveConditions) -> bool {
+    config.members.iter().any(|o| {
+        let other = o.location.drive;
+        let stays = o.state == MemberState::InSync;
+        stays
+            && o.location.node == m.location.node
+            && other != m.location.drive
+            && !conditions.out.contains(&other)
+    })
+}
+
+/// Returns the pages that have an unhealthy chunk or a replica on a drive that is out.
+fn pages_to_check(state: &MetaState, branch: BranchId, conditions: &DriveConditions) -> Vec<u32> {
+    let Some(chunks) = state.chunks(branch) else { return Vec::new() };
+    let out: Vec<DriveId> = conditions
+        .out
+        .iter()
+        .copied()
+        .filter(|d| state.index().uses.get(d).is_some_and(|u| u.contains_key(&branch)))
+        .collect();
+    (0..chunks.pages())
+        .filter(|p| chunks.page_unhealthy(*p) > 0 || out.iter().any(|d| chunks.page_has_drive(*p, *d)))
+        .collect()
+}
+
+/// The planner's assessment of one chunk.
+pub(crate) struct ChunkAssessment {
+    /// `copies` members are in-sync on drives that are up, and there are further ones.
+    oversized: bool,
+    /// One of the further members, to prune. The session removes the leaving ones by itself.
+    surplus: Option<DriveId>,
+    /// Fewer than `copies` members are in-sync or resyncing on drives that are not out.
+    pub(crate) missing: bool,
+    /// A member is resyncing, or waiting for its drive to return.
+    resyncing: bool,
+    /// The configuration has a free slot for another member.
+    can_grow: bool,
+    /// A stale member that cannot be resynced. It is removed if its slot is needed.
+    evictable: Option<DriveId>,
+    /// The drives of the members that stay.
+    pub(crate) kept: Vec<DriveId>,
+    /// An existing member to reassign, and the member that it replaces. Either a resyncing member replaces an
+    /// in-sync one on a drive that is out, or a leaving member stays because its replacement failed and its
+    /// own drive is usable.
+    pub(crate) reassignment: Option<(DriveId, Option<DriveId>)>,
+    /// The in-sync member that a new replica would replace.
+    victim: Option<DriveId>,
+}
+
+impl ChunkAssessment {
+    pub(crate) fn of(config: &Configuration, copies: u8, conditions: &DriveConditions) -> ChunkAssessment {
+        let copies = usize::from(copies);
+        let is_out = |m: &Member| {
+            conditions.out.contains(&m.location.drive) || conditions.is_duplicate(config, copies, m)
+        };
+        // A stale member that cannot be resynced does not count as a copy.
+        let cannot_resync = |m: &Member| {
+            let lost = is_out(m) || conditions.full.contains(&m.location.drive) || conditions.stalled;
+            m.state == MemberState::Stale && (lost || shares_node_with_member(config, m, conditions))
+        };
+        let keeps = |m: &&Member| m.state != MemberState::Leaving && !is_out(m) && !cannot_resync(m);
+        let kept: Vec<DriveId> = config.members.iter().filter(keeps).map(|m| m.location.drive).collect();
+        let is_down = |m: &Member| conditions.down.contains(&m.location.drive);
+        let is_good = |m: &Member| m.state == MemberState::InSync && !is_out(m) && !is_down(m);
+        let good = config.members.iter().filter(|m| is_good(m)).count();
+        let resyncing = config.members.iter().filter(keeps).any(|m| m.state == MemberState::Stale);
+        let oversized = config.number.0 > 0 && good >= copies && config.members.len() > copies;
+        let is_surplus = |m: &&Member| match m.state {
+            MemberState::Leaving => is_out(m),
+            MemberState::InSync | MemberState::Stale => !is_good(m) || good > copies,
+        };
+        // Order of removal: members on drives that are out, then stale or unreachable members, then the newest.
+        let rank = |m: &&Member| (is_out(m), !is_good(m), m.location.incarnation);
+        let surplus = config.members.iter().filter(|m| oversized && is_surplus(m)).max_by_key(rank);
+        // Evict the newest member. It has the least data, whereas an older one could be the last copy if the
+        // in-sync members are lost.
+        let evictable = config
+            .members
+            .iter()
+            .filter(|m| good > 0 && cannot_resync(m))
+            .max_by_key(|m| m.location.incarnation)
+            .map(|m| m.location.drive);
+        let missing = config.number.0 > 0 && kept.len() < copies;
+        let apart = |m: &&Member| {
+            let node = m.location.node;
+            let drive = m.location.drive;
+            let mut others = config.members.iter().map(|o| o.location).filter(|o| kept.contains(&o.drive));
+            !others.any(|o| o.node == node || conditions.share_zone(o.drive, drive))
+        };
+        let stays = config
+            .members
+            .iter()
+            .filter(|m| missing && !conditions.stalled && m.state == MemberState::Leaving && !is_out(m))
+            .find(apart)
+            .map(|m| (m.location.drive, None));
+        let victim = config
+            .members
+            .iter()
+            .find(|m| is_out(m) && m.state == MemberState::InSync)
+            .map(|m| m.location.drive);
+        let successor = config.members.iter().filter(keeps).find(|m| m.state == MemberState::Stale);
+        let successor =
+            successor.filter(|_| !missing && victim.is_some()).map(|m| (m.location.drive, victim));
+        ChunkAssessment {
+            oversized,
+            surplus: surplus.map(|m| m.location.drive),
+            missing,
+            reassignment: stays.or(successor),
+            resyncing,
+            can_grow: config.members.len() < MEMBERS_MAX.min(copies + 2),
+            evictable,
+            kept,
+            victim,
+        }
+    }
+    fn may_grow(&self) -> bool {
+        self.can_grow || self.evictable.is_some()
+    }
+}
+
+/// The releases in the latest survey.
+#[derive(Debug, Default)]
+pub(crate) struct MixedVersions {
+    pub(crate) versions: BTreeSet<String>,
+    /// Since when this leader has seen more than one.
+    pub(crate) since: Option<Time>,
+}
+
+/// The interval between scans, while anything could become due through the passing of time.
+const SCAN_INTERVAL: Span = Span::secs(1);
+
+/// After a leader change, nodes get this long to return before their drives are out, or `down_out` if that is
+/// shorter.
+const BOOT_GRACE: Span = Span::secs(60);
+
+/// The minimum interval between plans for one branch.
+const BRANCH_INTERVAL: Span = Span::millis(250);
+
+/// The minimum interval between passes over the queue.
+const QUEUE_INTERVAL: Span = Span::millis(50);
+
+/// An assigned node that has not attached within this time is replaced.
+const ASSIGN_TIMEOUT: Span = Span::secs(10);
+
+/// How long a guest whose node is down may return before a maintenance session takes its volume.
+const GUEST_GRACE: Span = Span::secs(10);
+
+/// How long a request for a session stays in effect.
+const SESSION_DEMAND_TTL: Span = Span::secs(60);
+
+/// At this usage a drive has no extents left for a resync. The last 1/128 is reserved for repairs.
+const FULL_PERCENT: u64 = 99;
+
+impl Service {
+    pub(crate) fn conditions(&self, state: &MetaState) -> DriveConditions {
+        let mass_failure = state.is_mass_failure();
+        let is_out = |id: &DriveId| {
+            let d = &state.drives()[id];
+            let node = state.nodes().get(&d.node);
+            let expired =
+                |since: u64| !state.in_maintenance(d.node) && self.seconds_until_out(state, since) == 0;
+            let emptied = d.retired || d.rolled_back || node.is_none_or(|n| n.drain);
+            // A drive that its node reports as failed is closed and will not return by itself, so it is out
+            // immediately. That includes those of its slices that were never mounted.
+            let failed =
+                || state.slices_of(*id).any(|id| self.liveness.drive(d.node, id).is_some_and(|s| s.failed));
+            let lost = (d.down.is_some() && (failed() || expired(d.down_uptime_ms)))
+                || node.is_some_and(|n| n.down.is_some() && expired(n.down_uptime_ms));
+            emptied || (lost && !mass_failure)
+        };
+        let is_full = |id: &DriveId| {
+            let (capacity, used) = self.space(state, *id);
+            used.saturating_mul(100) >= capacity.saturating_mul(FULL_PERCENT) && used > 0
+        };
+        let drives = || state.drives().keys().copied();
+        DriveConditions {
+            out: drives().filter(is_out).collect(),
+            full: drives().filter(is_full).collect(),
+            down: state.drives_down().into_iter().collect(),
+            mass_failure,
+            stalled: false,
+            zones: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the seconds until a node or drive that went down at the uptime `since` becomes out.
+    pub(crate) fn seconds_until_out(&self, state: &MetaState, since: u64) -> u64 {
+        let down_out = state.settings().down_out_ms;
+        let due = (state.down_out_start(since) + down_out).saturating_sub(self.uptime_ms());
+        // After a long time without a leader, nodes appear to have been down for long although they are about
+        // to boot.
+        let led_ms = self.now.since(self.leader_since).as_millis();
+        let booting = down_out.min(BOOT_GRACE.as_millis()).saturating_sub(led_ms);
+        due.max(booting).div_ceil(1000)
+    }
+
+    pub(crate) fn maintain_planner(&mut self, state: &MetaState) {
+        self.notice_changes(state);
+        if self.now < self.planner.next_wake() {
+            return;
+        }
+        let conditions = self.conditions(state);
+        if self.now >= self.planner.next_scan {
+            self.maintain_moves(state, &conditions);
+            self.fill_queue(state, &conditions);
+            self.planner.next_scan = Time::NEVER;
+        }
+        let mut placers = Placers::new(self.candidates(state, 1));
+        let queue: Vec<BranchId> = self.planner.queue.iter().copied().collect();
+        let mut planned = 0;
+        for branch in queue {
+            let before = self.planner.planned.get(&branch).copied();
+            let waits = before.is_some_and(|t| self.now < t + BRANCH_INTERVAL) && !is_awaited(state, branch);
+            if waits || planned == BRANCHES_MAX || self.is_in_flight(ProposalKey::Branch(branch)) {
+                continue;
+            }
+            planned += 1;
+            self.planner.queue.remove(&branch);
+            self.planner.planned.insert(branch, self.now);
+            self.plan_branch(state, branch, &conditions.for_branch(state, branch), placers.of(state, branch));
+        }
+        self.planner.next_check = self.now + QUEUE_INTERVAL;
+        self.forget(state);
+        self.assign_queued(state);
+        if self.is_busy(state) {
+            self.planner.next_scan = self.planner.next_scan.min(self.now + SCAN_INTERVAL);
+        }
+    }
+
+    /// Queues the branches that changed since the last call, or all branches with pending work if the change
+    /// log is incomplete.
+    fn notice_changes(&mut self, state: &MetaState) {
+        let first = !std::mem::replace(&mut self.planner.started, true);
+        if !first && self.planner.seen == state.applied() {
+            return;
+        }
+        let seen = std::mem::replace(&mut self.planner.seen, state.applied());
+        match state.changes_after(seen).filter(|_| !first) {
+            None => {
+                self.planner.queue.extend(&state.index().unhealthy);
+                self.planner.queue.extend(&state.index().sealing);
+                self.planner.queue.extend(&state.index().unclosed);
+                self.planner.queue.extend(state.index().jobs.keys());
+                self.planner.queue.extend(state.index().assigned.values().flatten());
+                self.planner.next_scan = self.now;
+            }
+            Some(changes) => {
+                for record_change in changes {
+                    match record_change {
+                        Change::Branch(b) => {
+                            self.planner.queue.insert(*b);
+                            if is_awaited(state, *b) {
+                                self.planner.next_check = self.planner.next_check.min(self.now);
+                            }
+                        }
+                        Change::Nodes | Change::Settings => {
+                            self.planner.next_scan = self.planner.next_scan.min(self.now + BRANCH_INTERVAL);
+                        }
+                        _ => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// The periodic scan: queues the next `BRANCHES_MAX` branches that may need work, in round-robin order.
+    fn fill_queue(&mut self, state: &MetaState, conditions: &DriveConditions) {
+        let from = self.planner.cursor;
+        let mut more: BTreeSet<BranchId> = BTreeSet::new();
+        let on_out = conditions.out.iter().filter_map(|d| state.index().uses.get(d)).flat_map(BTreeMap::keys);
+        let assigned = state.index().assigned.values().flatten();
+        let session_down = state
+            .index()
+            .sessions
+            .iter()
+            .filter(|(n, _)| state.node_down(**n))
+            .flat_map(|(_, b)| b)
+            .filter(|b| state.index().unhealthy.contains(b));
+        more.extend(state.index().unhealthy.iter().chain(on_out).chain(assigned).chain(session_down));
+        more.extend(self.planner.wanted.keys());
+        more.extend(self.planner.balance.wanted());
+        more.extend(
+            state.index().moves.iter().flat_map(|job| state.relocating_branches(state.jobs()[job].kind)),
+        );
+        more.extend(&state.index().sealing);
+        more.extend(&state.index().unclosed);
+        more.extend(state.index().jobs.keys());
+        let copies = state.automatic_copies();
+        let outgrown =
+            state.branches().iter().filter(|(_, row)| row.class.automatic && row.class.copies < copies);
+        more.extend(outgrown.map(|(branch, _)| branch));
+        let next: Vec<BranchId> =
+            more.range(from..).chain(more.range(..from)).copied().take(BRANCHES_MAX).collect();
+        if let Some(last) = next.last() {
+            self.planner.cursor = BranchId(last.0.wrapping_add(1));
+        }
+        self.planner.queue.extend(next);
+    }
+
+    /// Returns whether work may become due without any state change, so that scans must continue.
+    fn is_busy(&self, state: &MetaState) -> bool {
+        !self.planner.wanted.is_empty()
+            || !state.index().unhealthy.is_empty()
+            || !state.index().sealing.is_empty()
+            || !state.index().unclosed.is_empty()
+            || !state.index().jobs.is_empty()
+            || !state.index().moves.is_empty()
+            || !state.index().assigned.is_empty()
+            || state.nodes().values().any(|n| n.down.is_some() || n.drain)
+            || state.drives().values().any(|d| d.down.is_some() || d.rolled_back || d.retired)
+    }
+
+    /// Drops bookkeeping that has expired or refers to deleted branches.
+    fn forget(&mut self, state: &MetaState) {
+        let now = self.now;
+        let known = |b: &BranchId| state.branches().contains_key(b);
+        self.planner.wanted.retain(|b, t| known(b) && now.since(*t) < SESSION_DEMAND_TTL);
+        let in_flight: BTreeSet<ProposalKey> = self.internal.values().copied().collect();
+        // Assignments that have ended must not count towards their node's load.
+        self.planner.assigned.retain(|b, (node, _)| {
+            let active = state.branches().get(b).is_some_and(|r| r.assigned == Some(*node));
+            active || in_flight.contains(&ProposalKey::Branch(*b))
+        });
+        self.resyncs.forget(state);
+        self.planner.watchdog.forget(state);
+        self.planner.guest_lost_at.retain(|b, _| known(b));
+        self.planner.planned.retain(|_, t| now < *t + BRANCH_INTERVAL);
+    }
+
+    /// Proposes the next step for one branch: raising its copies, changing its assignment, healing, or balancing.
+    fn plan_branch(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        conditions: &DriveConditions,
+        placer: &mut Placer,
+    ) {
+        self.planner.sessions.remove(branch);
+        let Some(row) = state.branches().get(&branch).filter(|_| !state.is_frozen(branch)) else { return };
+        if state.raised_copies(branch).is_some() {
+            self.propose_internal(ProposalKey::Branch(branch), Op::CopiesRaise { branch });
+            return;
+        }
+        let needed = self.needs_session(state, branch, row, conditions, placer);
+        let served = self.serving_session(state, branch, row);
+        if !needed {
+            let idle = served != Some(SessionKind::Guest) && row.assigned.is_some();
+            if idle {
+                let op = Op::Assign { branch, epoch: row.epoch, node: None };
+                self.propose_internal(ProposalKey::Branch(branch), op);
+            }
+            return;
+        }
+        let Some(kind) = served else {
+            self.planner.watchdog.end(branch);
+            return match row.assigned.is_some() || has_higher_limit(row) {
+                true => self.assign(state, branch, row),
+                false => self.queue_for_session(state, branch, row, conditions),
+            };
+        };
+        let stalled = self.resync_is_stalled(state, branch, row, conditions);
+        let elsewhere = stalled.then(|| DriveConditions { stalled, ..conditions.clone() });
+        self.heal(state, branch, row, elsewhere.as_ref().unwrap_or(conditions), placer);
+        if !self.is_in_flight(ProposalKey::Branch(branch)) {
+            self.propose_moves(state, branch, row);
+        }
+        if !self.is_in_flight(ProposalKey::Branch(branch)) {
+            self.propose_relocations(state, branch, placer);
+        }
+        // If no other drive can take the stalled replicas, a session on another node may make progress.
+        let restart = stalled && kind == SessionKind::Maintenance;
+        if restart && !self.is_in_flight(ProposalKey::Branch(branch)) {
+            self.assign(state, branch, row);
+        }
+    }
+
+    /// Returns true, at most once a minute, if replicas could be resynced but nothing has progressed for a
+    /// minute.
+    fn resync_is_stalled(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        row: &Branch,
+        conditions: &DriveConditions,
+    ) -> bool {
+        let chunks = state.chunks(branch).filter(|_| state.index().unhealthy.contains(&branch));
+        let up = |m: &&Member| !state.drive_down(m.location.drive);
+        let can_resync = |c: &Configuration| {
+            c.in_sync().any(|m| up(&m)) && c.members.iter().filter(up).any(|m| m.state == MemberState::Stale)
+        };
+        let has_work =
+            !conditions.mass_failure && state.index().layouts.examples(branch).any(|c| can_resync(&c));
+        let reported = self.session_status(branch, row).map(|s| (s.resync_left, s.resync_moved));
+        let (Some(chunks), Some((left, moved)), true) = (chunks, reported, has_work) else {
+            self.planner.watchdog.end(branch);
+            return false;
+        };
+        self.planner.watchdog.should_retry(self.now, branch, (left, moved, chunks.unhealthy()))
+    }
+
+    /// Returns the kind of the branch's live session. A session is live if its node is up and has not
+    /// restarted. A dead guest session still counts during `GUEST_GRACE`, and for as long as any node reaches
+    /// its node.
+    pub(crate) fn serving_session(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        row: &Branch,
+    ) -> Option<SessionKind> {
+        let session = row.session?;
+        let node = state.nodes().get(&session.node);
+        let alive = node.is_some_and(|n| n.down.is_none() && n.process <= session.process);
+        if alive {
+            self.planner.guest_lost_at.remove(&branch);
+            return Some(session.kind);
+        }
+        if session.kind == SessionKind::Maintenance {
+            return None;
+        }
+        let now = self.now;
+        let since = *self.planner.guest_lost_at.entry(branch).or_insert(now);
+        let reachable = state.node_down(session.node) && self.liveness.is_reached(now, state, session.node);
+        // A healthy branch is examined only on demand, which can be long after its node went down.
+        let down_ms = node
+            .filter(|n| n.down.is_some())
+            .map_or(0, |n| self.uptime_ms().saturating_sub(n.down_uptime_ms));
+        let lost_for = now.since(since).max(Span::millis(down_ms));
+        (reachable || lost_for < GUEST_GRACE).then_some(SessionKind::Guest)
+    }
+
+    /// Returns whether the branch has work that a session could do now.
+    fn needs_session(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        row: &Branch,
+        conditions: &DriveConditions,
+        placer: &Placer,
+    ) -> bool {
+        let to_seal = row.sealing.is_some_and(|s| !s.drained) || state.index().unclosed.contains(&branch);
+        let job = state.running_job(branch).is_some_and(|job| self.consolidations.parked(job).is_none());
+        let ordered = self.planner.wanted.contains_key(&branch)
+            || self.planner.balance.wants(branch)
+            || self.needs_repair(state, branch)
+            || self.needs_comparison(state, branch)
+            || Relocation::of(state, branch).is_some_and(|relocation| relocation.can_proceed(placer));
+        if row.pending_placement().is_some() || to_seal || job || ordered {
+            return true;
+        }
+        layouts_in_need(state, branch, conditions).into_values().flatten().any(|(c, _)| {
+            let chunk = ChunkAssessment::of(&c, row.class.copies, conditions);
+            let can_resync = c.members.iter().any(|m| {
+                m.state == MemberState::Stale
+                    && !state.drive_down(m.location.drive)
+                    && !shares_node_with_member(&c, m, conditions)
+            });
+            let (kept, _) = nodes_and_zones(state, &chunk.kept);
+            let room = || placer.has_candidate(&kept, |d| c.member(d).is_none());
+            can_resync
+                || chunk.oversized
+                || chunk.reassignment.is_some()
+                || (chunk.missing && chunk.may_grow() && room())
+        })
+    }
+
+    /// Assigns a node to run a maintenance session, unless the current assignee still has time to attach.
+    pub(crate) fn assign(&mut self, state: &MetaState, branch: BranchId, row: &Branch) {
+        let now = self.now;
+        if let Some(node) = row.assigned {
+            let known = self.planner.assigned.get(&branch).filter(|(n, _)| *n == node).map(|(_, t)| *t);
+            let since = known.unwrap_or(now);
+            self.planner.assigned.insert(branch, (node, since));
+            if !state.node_down(node) && now.since(since) < ASSIGN_TIMEOUT {
+                return;
+            }
+        }
+        let Some(node) = self.choose_assignee(state, branch, row) else { return };
+        self.planner.assigned.insert(branch, (node, now));
+        self.propose_internal(
+            ProposalKey::Branch(branch),
+            Op::Assign { branch, epoch: row.epoch, node: Some(node) },
+        );
+    }
+
+    /// Chooses a node that is up, preferring nodes that store the branch and then those with the fewest
+    /// assignments. The current assignee is chosen again only if there is no alternative.
+    fn choose_assignee(&self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<NodeId> {
+        let drives = state.drives_of(branch).into_iter().filter_map(|(drive, _)| state.drives().get(&drive));
+        let holders: BTreeSet<NodeId> = drives.map(|drive| drive.node).collect();
+        let mut reserved: Map<NodeId, usize> = Map::default();
+        for (node, _) in self.planner.assigned.values() {
+            *reserved.entry(*node).or_default() += 1;
+        }
+        let load = |n: &NodeId| {
+            state.index().assigned.get(n).map_or(0, BTreeSet::len).max(reserved.get(n).copied().unwrap_or(0))
+        };
+        let limit = if has_higher_limit(row) { ASSIGNED_MAX_AWAITED } else { ASSIGNED_MAX };
+        state
+            .nodes()
+            .iter()
+            .filter(|(n, r)| r.down.is_none() && row.assigned != Some(**n))
+            .map(|(n, _)| *n)
+            .filter(|n| load(n) < limit)
+            .min_by_key(|n| (!holders.contains(n), load(n), *n))
+            .or_else(|| row.assigned.filter(|n| !state.node_down(*n)))
+    }
+
+    /// Proposes removing surplus replicas, or else adding missing ones. The branch must have a session.
+    fn heal(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        row: &Branch,
+        conditions: &DriveConditions,
+        placer: &mut Placer,
+    ) {
+        let copies = row.class.copies;
+        let mut place = Vec::new();
+        let mut prune = Vec::new();
+        // A chunk counts towards the limit only for its own and later ranks, so one with fewer copies need not wait.
+        let mut resyncing = 0;
+        for (rank, layouts) in layouts_in_need(state, branch, conditions) {
+            // The layouts show how much there is to find, so that the search can stop early or need not start.
+            let mut left = Remedies::default();
+            for (config, chunks) in layouts {
+                let assessed = ChunkAssessment::of(&config, copies, conditions);
+                // A replica that waits for its drive to return causes no load, and must not hold up a rebuild.
+                let is_copying = |m: &Member| !m.in_sync() && !conditions.down.contains(&m.location.drive);
+                if assessed.resyncing && config.members.iter().any(is_copying) {
+                    resyncing += chunks;
+                }
+                if let Some(remedy) = Remedy::of(state, &config, &assessed, placer) {
+                    *left.of(remedy) += chunks;
+                }
+            }
+            let mut chunks = chunks_in_need(state, branch, rank, conditions);
+            loop {
+                let may_place = prune.is_empty() && place.len() < ITEMS_MAX;
+                let may_grow = may_place && resyncing < RESYNCING_MAX;
+                let is_worthwhile = (left.prune > 0 && prune.len() < ITEMS_MAX)
+                    || (left.reassign > 0 && may_place)
+                    || (left.grow > 0 && may_grow);
+                if !is_worthwhile {
+                    break;
+                }
+                let Some((chunk, config)) = chunks.next() else { break };
+                let assessed = ChunkAssessment::of(&config, copies, conditions);
+                let Some(remedy) = Remedy::of(state, &config, &assessed, placer) else { continue };
+                let count = left.of(remedy);
+                *count = count.saturating_sub(1);
+                let from = config.number;
+                match remedy {
+                    Remedy::Prune(drive) => prune.push(PruneItem { chunk, from, drive }),
+                    Remedy::Reassign { drive, replaces } if may_place => {
+                        place.push(PlaceItem { chunk, from, drive, replaces });
+                    }
+                    Remedy::Grow if may_grow => {
+                        let item = place_one(state, chunk, &config, &assessed, copies, placer);
+                        resyncing += usize::from(item.is_some());
+                        place.extend(item);
+                    }
+                    Remedy::Reassign { .. } | Remedy::Grow => {}
+                }
+            }
+        }
+        let epoch = row.epoch;
+        if !prune.is_empty() {
+            self.propose_internal(ProposalKey::Branch(branch), Op::Prune { branch, epoch, items: prune });
+        } else if !place.is_empty() {
+            self.propose_internal(ProposalKey::Branch(branch), Op::Place { branch, epoch, items: place });
+        }
+    }
+}
+
+/// The planner's next step for one chunk.
+#[derive(Clone, Copy)]
+enum Remedy {
+    Prune(DriveId),
+    /// See [`ChunkAssessment::reassignment`].
+    Reassign {
+        drive: DriveId,
+        replaces: Option<DriveId>,
+    },
+    /// Add a replica.
+    Grow,
+}
+
+impl Remedy {
+    fn of(
+        state: &MetaState,
+        config: &Configuration,
+        assessed: &ChunkAssessment,
+        placer: &Placer,
+    ) -> Option<Remedy> {
+        if let Some(drive) = assessed.surplus {
+            return Some(Remedy::Prune(drive));
+        }
+        if let Some((drive, replaces)) = assessed.reassignment {
+            return Some(Remedy::Reassign { drive, replaces });
+        }
+        if !assessed.missing {
+            return None;
+        }
+        let (kept, _) = nodes_and_zones(state, &assessed.kept);
+        if !placer.has_candidate(&kept, |drive| config.member(drive).is_none()) {
+            return None;
+        }
+        if assessed.can_grow { Some(Remedy::Grow) } else { assessed.evictable.map(Remedy::Prune) }
+    }
+}
+
+/// Numbers of chunks, by their remedy.
+#[derive(Default)]
+struct Remedies {
+    prune: usize,
+    reassign: usize,
+    grow: usize,
+}
+
+impl Remedies {
+    fn of(&mut self, remedy: Remedy) -> &mut usize {
+        match remedy {
+            Remedy::Prune(_) => &mut self.prune,
+            Remedy::Reassign { .. } => &mut self.reassign,
+            Remedy::Grow => &mut self.grow,
+        }
+    }
+}
+
+/// Returns whether an administrator is waiting for a creation or seal that has neither a session nor an
+/// assignee. Such a branch bypasses the rate limits.
+fn is_awaited(state: &MetaState, branch: BranchId) -> bool {
+    state.branches().get(&branch).is_some_and(|b| {
+        let ordered = b.phase == Phase::Creating || b.sealing.is_some_and(|s| !s.drained);
+        ordered && b.session.is_none() && b.assigned.is_none()
+    })
+}
+
+/// Returns whether the branch's session would create or seal it. Nodes accept such sessions beyond their usual limit.
+fn has_higher_limit(row: &Branch) -> bool {
+    row.pending_placement().is_some() || row.sealing.is_some_and(|s| !s.drained)
+}
+
+/// Chooses a drive for one more replica of a chunk.
+fn place_one(
+    state: &MetaState,
+    chunk: ChunkIndex,
+    config: &Configuration,
+    assessed: &ChunkAssessment,
+    copies: u8,
+    placer: &mut Placer,
+) -> Option<PlaceItem> {
+    let all: Vec<DriveId> = config.members.iter().map(|m| m.location.drive).collect();
+    let (kept, mut zones) = nodes_and_zones(state, &assessed.kept);
+    zones.retain(|z| !z.is_empty());
+    // Prefer a node without any member. Otherwise use a node whose member is about to be removed.
+    let (every, _) = nodes_and_zones(state, &all);
+    let apart = placer.place_replica(copies, &every, &zones, &all);
+    let drive = apart.or_else(|| placer.place_replica(copies, &kept, &zones, &all))?;
+    // If the node already has an in-sync member, the new replica replaces that one.
+    let node = state.drives().get(&drive)?.node;
+    let colocated = config.members.iter().find(|m| m.state == MemberState::InSync && m.location.node == node);
+    let replaces = colocated.map(|m| m.location.drive).or(assessed.victim);
+    Some(PlaceItem { chunk, from: config.number, drive, replaces })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::{ConfigNumber, Incarnation, ReplicaLocation};
+
+    #[test]
+    fn two_drives_of_one_node_count_as_one_copy() {
+        let member = |node: u32, drive: u64, state| {
+            let location = ReplicaLocation {
+                node: NodeId(node),
+                drive: DriveId(drive),
+                incarnation: Incarnation(drive),
+            };
+            Member { location, state }
+        };
+        let fine = DriveConditions {
+            out: BTreeSet::new(),
+            full: BTreeSet::new(),
+            down: BTreeSet::new(),
+            mass_failure: false,
+            stalled: false,
+            zones: BTreeMap::new(),
+        };
+        let assessment =
+            |members| ChunkAssessment::of(&Configuration { number: ConfigNumber(5), members }, 3, &fine);
+        let two = member(2, 20, MemberState::InSync);
+        let three = member(3, 30, MemberState::InSync);
+        let fills = member(1, 11, MemberState::Stale);
+        // The resyncing replica replaces the leaving one on the same node.
+        let j = assessment([member(1, 10, MemberState::Leaving), two, three, fills].into_iter().collect());
+        assert_eq!((j.missing, j.surplus, j.kept.len()), (false, None, 3));
+        // The replica on the same node is in-sync again, so the resyncing one is surplus.
+        let j = assessment([member(1, 10, MemberState::InSync), two, three, fills].into_iter().collect());
+        assert_eq!((j.missing, j.surplus), (false, Some(DriveId(11))));
+        // With replicas on only two nodes, a third node is needed.
+        let j = assessment([member(1, 10, MemberState::InSync), two, fills].into_iter().collect());
+        assert!(j.missing && j.can_grow && j.kept == [DriveId(10), DriveId(20)]);
+        // A leaving member stays instead.
+        let leaves = member(3, 30, MemberState::Leaving);
+        let j = assessment([member(1, 10, MemberState::InSync), two, fills, leaves].into_iter().collect());
+        assert_eq!((j.missing, j.reassignment), (true, Some((DriveId(30), None))));
+        // A resyncing member replaces the one whose drive is out.
+        let out = DriveConditions { out: BTreeSet::from([DriveId(30)]), ..fine.clone() };
+        let all = [two, three, member(1, 10, MemberState::InSync), member(4, 40, MemberState::Stale)];
+        let c = Configuration { number: ConfigNumber(5), members: all.into_iter().collect() };
+        let j = ChunkAssessment::of(&c, 3, &out);
+        assert_eq!((j.missing, j.reassignment), (false, Some((DriveId(40), Some(DriveId(30))))));
+        // That also holds if both are on the same node.
+        let out = DriveConditions { out: BTreeSet::from([DriveId(10)]), ..fine.clone() };
+        let all = [member(1, 10, MemberState::InSync), two, three, fills];
+        let c = Configuration { number: ConfigNumber(5), members: all.into_iter().collect() };
+        let j = ChunkAssessment::of(&c, 3, &out);
+        assert_eq!((j.missing, j.reassignment), (false, Some((DriveId(11), Some(DriveId(10))))));
+    }
+}

@@ -1,0 +1,89 @@
+//! Chooses the drives among which the chunks of a new, cloned, rolled-back or grown volume are placed.
+//!
+//! Drives that are up are used wherever possible. If fewer nodes are up than the volume has copies, the
+//! remaining replicas go on nodes that are down. The session cannot create those, so they start as stale. From
+//! then on they are like any replica that has missed writes: resynced when their node returns, or replaced.
+
+use crate::core::branches::rows::Class;
+use crate::core::commands::command::Plan;
+use crate::core::placement::planner::placement::{Candidate, Placer, TooFewNodes};
+use crate::core::placement::planner::relocate::placer_in;
+use crate::core::placement::pools::Placement;
+use crate::core::placement::pools::speed::Destination;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::NodeId;
+use schema::refusal::AdminRefusal;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+impl Service {
+    /// Runs `place` on the drives that are eligible for `chunks` new chunks of this class and destination.
+    pub(crate) fn place_new(
+        &self,
+        state: &MetaState,
+        class: Class,
+        chunks: u32,
+        Destination { placement, avoided }: &Destination,
+        place: impl FnOnce(&mut Placer) -> Result<Plan, TooFewNodes>,
+    ) -> Result<Plan, AdminRefusal> {
+        if !placement.is_default() {
+            state.check_placement(placement, class.copies)?;
+        }
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let allowed = || state.drives().keys().filter(|d| state.allows(placement, **d));
+        let replicas = replicas_per_drive(allowed().count(), chunks, class.copies);
+        let mut candidates = self.candidates(state, replicas);
+        candidates.retain(|c| state.allows(placement, c.drive));
+        let domain = |c: &Candidate| state.domain_of(placement, c.drive);
+        if BTreeSet::from_iter(candidates.iter().map(domain)).len() < usize::from(class.copies) {
+            // The trash gives way only to a write, and there can be no write until the volume exists.
+            let has_trash = |drive| !state.evictable_trash(self.stamp_ms(), drive).is_empty();
+            candidates = self.drives_with_space_or(state, replicas, false, has_trash);
+            candidates.retain(|c| state.allows(placement, c.drive));
+        }
+        let drives_up = allowed().filter(|d| !state.drive_down(**d)).count();
+        let full = count(drives_up.saturating_sub(candidates.len()));
+        let up: BTreeSet<_> = candidates.iter().map(domain).collect();
+        let mut absent = self.drives_with_space(state, replicas, true);
+        absent.retain(|c| state.allows(placement, c.drive) && !up.contains(&domain(c)));
+        let missing = usize::from(class.copies).saturating_sub(up.len());
+        candidates.extend(likeliest_to_return(state, placement, absent, missing));
+        let plan = place(&mut placer_in(state, placement, candidates).without(avoided, class.copies))
+            .map_err(|TooFewNodes { have }| state.too_few_domains(placement, class.copies, have, full))?;
+        if up.len() < usize::from(class.min_in_sync) {
+            return Err(AdminRefusal::TooFewUp { need: class.min_in_sync, have: count(up.len()) });
+        }
+        Ok(plan)
+    }
+}
+
+/// Selects among drives that are down those of one node in each of at most `domains` failure domains. Nodes that went
+/// down last are the most likely to return, and are preferred to those whose drive has failed.
+fn likeliest_to_return(
+    state: &MetaState,
+    placement: &Placement,
+    mut absent: Vec<Candidate>,
+    domains: usize,
+) -> Vec<Candidate> {
+    let has_failed = |c: &Candidate| state.drives()[&c.drive].down.is_some();
+    let intact: BTreeSet<NodeId> = absent.iter().filter(|c| !has_failed(c)).map(|c| c.node).collect();
+    absent.retain(|c| !has_failed(c) || !intact.contains(&c.node));
+    let down_since = |node: NodeId| state.nodes()[&node].down.map(|(since, _)| since);
+    let rank = |c: &Candidate| {
+        (has_failed(c), Reverse(down_since(c.node)), c.node, state.domain_of(placement, c.drive))
+    };
+    let ranked: BTreeSet<_> = absent.iter().map(rank).collect();
+    let mut seen = BTreeSet::new();
+    let apart = ranked.into_iter().filter(|(.., domain)| seen.insert(*domain));
+    let chosen: Vec<NodeId> = apart.take(domains).map(|(_, _, node, _)| node).collect();
+    absent.retain(|c| chosen.contains(&c.node));
+    absent
+}
+
+/// Returns how many replicas of a new branch each drive gets if they are spread evenly. A drive that gets
+/// more than it can hold refuses them, and they are then relocated.
+fn replicas_per_drive(drives: usize, chunks: u32, copies: u8) -> u32 {
+    let drives = drives.max(1) as u64;
+    u32::try_from((u64::from(chunks) * u64::from(copies)).div_ceil(drives)).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,336 @@
+//! The handlers of [`PoolOp`], and the calls through which other commands keep the rows consistent.
+
+use super::{DriveRow, PoolEvent, PoolOp, PoolRefusal, Registration, VolumeRow};
+use crate::core::branches::rows::{JobKind, JobState, Phase};
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::dispatch::Decision;
+use crate::core::commands::validate::check_name;
+use crate::core::tables::Key;
+use crate::core::tables::changelog::Change;
+use crate::state::MetaState;
+use proto::{BranchId, DriveId, VolumeId};
+use schema::event::EventKind;
+use schema::placement::{DEFAULT_POOL, Placement};
+use schema::refusal::{AdminRefusal, ObjectKind};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of named pools.
+const POOLS_MAX: usize = 256;
+
+impl MetaState {
+    pub(crate) fn dispatch_pools(&mut self, at: u64, op: &PoolOp) -> Decision {
+        match op {
+            PoolOp::Assign { pool, create, drives, keep_data, .. } => {
+                self.check_pool_op(op)?;
+                if *create {
+                    self.add_pool(at, pool);
+                }
+                Ok(self.assign_drives(at, pool, drives, *keep_data))
+            }
+            PoolOp::Delete { pool } => self.apply_pool_delete(at, pool),
+            PoolOp::Register(registration) => self.apply_drive_register(at, registration),
+            PoolOp::SetMedia { drive, media } => {
+                self.check_drive_exists(*drive)?;
+                for slice in Vec::from_iter(self.slices_of(*drive)) {
+                    self.update_drive_row(slice, |row| row.chosen = *media);
+                }
+                self.log_event(at, EventKind::Pools(PoolEvent::MediaSet { drive: *drive, media: *media }));
+                Ok(AdminResponse::Done)
+            }
+            PoolOp::Move { volume, to } => self.move_volume(at, *volume, to.clone()),
+            PoolOp::SetSlow { drive, slow } => {
+                self.check_drive_exists(*drive)?;
+                self.update_drive_row(*drive, |row| row.slow = slow.then_some(true));
+                Ok(AdminResponse::Done)
+            }
+        }
+    }
+
+    /// Checks an assignment of drives or a move. The leader does so too, before it examines the capacity.
+    pub fn check_pool_op(&self, op: &PoolOp) -> Result<(), AdminRefusal> {
+        if let PoolOp::Move { volume, to } = op {
+            return self.check_move(*volume, to);
+        }
+        let PoolOp::Assign { pool, create, from, drives, keep_data } = op else { return Ok(()) };
+        if self.header.cluster.is_none() {
+            return Err(AdminRefusal::NoCluster);
+        }
+        if *create { self.check_new_pool(pool) } else { self.check_pool_exists(pool) }?;
+        from.iter().try_for_each(|from| self.check_pool_exists(from))?;
+        for drive in drives {
+            self.check_drive_exists(*drive)?;
+            if let Some(from) = from.as_ref().filter(|from| *from != self.pool_of(*drive)) {
+                return Err(PoolRefusal::NotInPool { drive: *drive, pool: from.clone() }.into());
+            }
+        }
+        if *keep_data { Ok(()) } else { self.check_dispensable(pool, drives) }
+    }
+
+    /// Checks that the volumes of other pools than `pool` keep enough failure domains without the drives.
+    fn check_dispensable(&self, pool: &str, drives: &BTreeSet<DriveId>) -> Result<(), AdminRefusal> {
+        let displaced = self.displaced_volumes(pool, drives);
+        let mut domains = BTreeMap::new();
+        for volume in self.volumes.keys().chain(self.trash.keys()) {
+            let placement = self.placement(*volume);
+            let need = self.copies_of(*volume);
+            let count =
+                |p: &Placement| [drives, &BTreeSet::new()].map(|without| self.count_domains(p, without));
+            let [after, before] = *domains.entry(placement.clone()).or_insert_with_key(count);
+            let is_affected = displaced.contains(volume) || (after < before && placement.pool != pool);
+            if is_affected && after < usize::from(need) {
+                return Err(
+                    PoolRefusal::DrivesNeeded { name: self.volume_label(*volume), placement, need }.into()
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn check_new_pool(&self, pool: &str) -> Result<(), AdminRefusal> {
+        check_name(pool)?;
+        if self.pool_exists(pool) {
+            return Err(PoolRefusal::PoolExists { pool: pool.into() }.into());
+        }
+        if self.pools.names.len() >= POOLS_MAX {
+            return Err(PoolRefusal::TooManyPools { max: POOLS_MAX as u64 }.into());
+        }
+        Ok(())
+    }
+
+    fn check_drive_exists(&self, drive: DriveId) -> Result<(), AdminRefusal> {
+        let missing = || AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() };
+        self.drives.get(&drive).map(drop).ok_or_else(missing)
+    }
+
+    /// Returns the name of a volume for messages. The volume may be in the trash.
+    pub(crate) fn volume_label(&self, volume: VolumeId) -> String {
+        self.any_volume(volume).map_or_else(|| volume.to_string(), |row| self.branch_name(row.branch))
+    }
+
+    /// Returns the volumes that have replicas on the drives and do not belong to `pool`.
+    fn displaced_volumes(&self, pool: &str, drives: &BTreeSet<DriveId>) -> BTreeSet<VolumeId> {
+        let branches =
+            drives.iter().filter_map(|drive| self.branches_on(*drive)).flat_map(|uses| uses.keys());
+        let volumes = branches.map(|branch| self.branches[branch].volume);
+        volumes.filter(|volume| self.placement(*volume).pool != pool).collect()
+    }
+
+    fn add_pool(&mut self, at: u64, pool: &str) {
+        self.pools.names.insert(pool.to_owned());
+        self.mark_dirty(Key::Pools);
+        self.log_event(at, EventKind::Pools(PoolEvent::Created { pool: pool.into() }));
+    }
+
+    fn assign_drives(
+        &mut self,
+        at: u64,
+        pool: &str,
+        drives: &BTreeSet<DriveId>,
+        keep_data: bool,
+    ) -> AdminResponse {
+        let displaced = self.displaced_volumes(pool, drives);
+        let changed = Vec::from_iter(drives.iter().copied().filter(|drive| self.pool_of(*drive) != pool));
+        let before = self.replicas_to_relocate(JobKind::PoolChange);
+        for drive in drives {
+            self.update_drive_row(*drive, |row| {
+                row.pool = (pool != DEFAULT_POOL).then(|| pool.to_owned());
+                row.clearing = !keep_data && (row.clearing || !displaced.is_empty());
+            });
+        }
+        self.record_change(Change::Nodes);
+        if !changed.is_empty() {
+            let drives = changed.iter().copied().filter(|drive| self.is_whole_drive(*drive)).collect();
+            self.log_event(at, EventKind::Pools(PoolEvent::Assigned { pool: pool.into(), drives }));
+        }
+        if keep_data {
+            displaced.into_iter().for_each(|volume| self.follow_replicas(at, volume, None));
+            return AdminResponse::Done;
+        }
+        let is_used =
+            self.drives_in(pool).any(|drive| !changed.contains(&drive) && self.replicas_on(drive) > 0);
+        if is_used && !changed.is_empty() {
+            self.start_balance(at);
+        }
+        if displaced.is_empty() {
+            return AdminResponse::Done;
+        }
+        if let Some(job) = self.running_move(JobKind::PoolChange) {
+            let added = self.replicas_to_relocate(JobKind::PoolChange).saturating_sub(before);
+            self.jobs.entry(job).and_modify(|row| row.replicas += added);
+            self.mark_dirty(Key::Job(job));
+        }
+        let job = self.start_move(at, "drives that changed pools".into(), JobKind::PoolChange);
+        AdminResponse::JobStarted { job }
+    }
+
+    /// Makes the volume join another pool if that holds all of its replicas, or all of those of branch `only`.
+    fn follow_replicas(&mut self, at: u64, volume: VolumeId, only: Option<BranchId>) {
+        let branches = self.branches_of(volume).filter(|branch| only.is_none_or(|only| only == *branch));
+        let drives = branches.flat_map(|branch| self.drives_of(branch));
+        let mut pools = BTreeSet::from_iter(drives.map(|(drive, _)| self.pool_of(drive).to_owned()));
+        let (Some(pool), old) = (pools.pop_first(), self.placement(volume)) else { return };
+        if pools.is_empty() && pool != old.pool && self.volume_move(volume).is_none() {
+            let to = Placement { pool, ..old };
+            self.set_initial_placement(volume, to.clone());
+            self.log_event(at, EventKind::Pools(PoolEvent::Placed { name: self.volume_label(volume), to }));
+        }
+    }
+
+    /// Gives a recovered volume the pool in which its replicas were found. It may have been created or moved after the
+    /// backup.
+    pub(crate) fn recover_pool(&mut self, at: u64, branch: BranchId) {
+        if self.has_pools() && self.is_named(branch) {
+            self.follow_replicas(at, self.branches[&branch].volume, Some(branch));
+        }
+    }
+
+    fn apply_pool_delete(&mut self, at: u64, pool: &str) -> Decision {
+        self.check_pool_exists(pool)?;
+        if pool == DEFAULT_POOL {
+            return Err(PoolRefusal::DefaultPool.into());
+        }
+        let names_it = |row: &VolumeRow| row.previous.iter().chain([&row.placement]).any(|p| p.pool == pool);
+        let volumes = self.pools.volumes.iter().filter(|(_, row)| names_it(row));
+        let users: Vec<String> = volumes
+            .map(|(volume, _)| format!("volume {}", self.volume_label(*volume)))
+            .chain(
+                self.drives_in(pool)
+                    .filter(|d| self.is_whole_drive(*d))
+                    .map(|drive| format!("drive {drive}")),
+            )
+            .chain(self.pool_users(pool))
+            .collect();
+        if !users.is_empty() {
+            return Err(PoolRefusal::PoolInUse { pool: pool.into(), users }.into());
+        }
+        self.pools.names.remove(pool);
+        self.mark_dirty(Key::Pools);
+        self.log_event(at, EventKind::Pools(PoolEvent::Deleted { pool: pool.into() }));
+        Ok(AdminResponse::Done)
+    }
+
+    fn apply_drive_register(&mut self, at: u64, registration: &Registration) -> Decision {
+        let Registration { node, drive, capacity, path, pool, media } = registration;
+        let pool = pool.as_ref().filter(|pool| *pool != DEFAULT_POOL && !self.drives.contains_key(drive));
+        let missing = pool.filter(|pool| !self.pool_exists(pool));
+        missing.into_iter().try_for_each(|pool| check_name(pool))?;
+        self.apply_drive_add(at, *node, *drive, *capacity, path)?;
+        missing.into_iter().for_each(|pool| self.add_pool(at, pool));
+        self.update_drive_row(*drive, |row| {
+            row.pool = pool.cloned().or(row.pool.take());
+            row.detected = media.or(row.detected);
+        });
+        if let Some(pool) = pool.filter(|_| self.is_whole_drive(*drive)) {
+            self.log_event(
+                at,
+                EventKind::Pools(PoolEvent::Assigned { pool: pool.clone(), drives: vec![*drive] }),
+            );
+        }
+        Ok(AdminResponse::Done)
+    }
+
+    /// Sets the placement of a volume whose replicas were just planned for it. The pool must exist.
+    pub fn set_initial_placement(&mut self, volume: VolumeId, placement: Placement) {
+        self.set_volume_row(volume, VolumeRow { placement, previous: None });
+    }
+
+    /// Checks that [`MetaState::move_volume`] would succeed.
+    pub(crate) fn check_move(&self, volume: VolumeId, to: &Placement) -> Result<(), AdminRefusal> {
+        let row = self.live_volume(volume)?;
+        self.branches_of(volume).try_for_each(|branch| self.check_not_frozen(branch))?;
+        if let Some(job) = self.volume_move(volume).filter(|_| *to != self.placement(volume)) {
+            let name = row.name.clone();
+            let job = job.to_string();
+            let kind = "move".to_owned();
+            return Err(AdminRefusal::JobInProgress { name, job, kind });
+        }
+        // A pending placement was planned for the old pool.
+        if self.branches[&row.branch].phase != Phase::Ready {
+            return Err(AdminRefusal::NotReady { name: row.name.clone() });
+        }
+        self.check_placement(to, self.copies_of(volume))
+    }
+
+    /// Changes the volume's placement. Responds with `JobStarted`, or with `Done` if no replica has to move.
+    ///
+    /// # Errors
+    ///
+    /// Refuses an invalid placement, and a volume that is frozen, not ready or moving elsewhere. Only the leader knows
+    /// whether there is enough space.
+    pub fn move_volume(&mut self, at: u64, volume: VolumeId, to: Placement) -> Decision {
+        self.check_move(volume, &to)?;
+        if let Some(job) = self.volume_move(volume) {
+            return Ok(AdminResponse::JobStarted { job });
+        }
+        let name = self.volume_label(volume);
+        let old = self.placement(volume);
+        // The new pool may allow more automatic copies.
+        self.record_change(Change::Nodes);
+        if self.misplaced_replicas(volume, &to) == 0 {
+            if old != to {
+                self.set_initial_placement(volume, to.clone());
+                self.log_event(at, EventKind::Pools(PoolEvent::Placed { name, to }));
+            }
+            return Ok(AdminResponse::Done);
+        }
+        self.set_volume_row(volume, VolumeRow { placement: to.clone(), previous: Some(old) });
+        let job = self.start_move(at, format!("volume {name}"), JobKind::MoveVolume { volume });
+        self.log_event(at, EventKind::Pools(PoolEvent::Moving { name, to }));
+        Ok(AdminResponse::JobStarted { job })
+    }
+
+    /// Updates the rows after a job of this kind has ended. A cancelled move restores the previous placement,
+    /// unless that can no longer hold all copies.
+    pub(crate) fn end_relocation(&mut self, kind: JobKind, state: JobState) {
+        match kind {
+            JobKind::MoveVolume { volume } => {
+                let VolumeRow { placement, previous } =
+                    self.pools.volumes.get(&volume).cloned().unwrap_or_default();
+                let restored = previous.filter(|previous| {
+                    state == JobState::Cancelled
+                        && self.check_placement(previous, self.copies_of(volume)).is_ok()
+                });
+                self.set_initial_placement(volume, restored.unwrap_or(placement));
+            }
+            JobKind::PoolChange => {
+                for drive in Vec::from_iter(self.clearing_drives()) {
+                    self.update_drive_row(drive, |row| row.clearing = false);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Removes the row of a volume that is being erased, and aborts its move.
+    pub(crate) fn forget_placement(&mut self, at: u64, volume: VolumeId) {
+        self.end_move(at, JobKind::MoveVolume { volume }, JobState::Aborted);
+        self.set_volume_row(volume, VolumeRow::default());
+    }
+
+    /// Removes the row of a drive that is being removed.
+    pub(crate) fn forget_drive_pool(&mut self, drive: DriveId) {
+        self.update_drive_row(drive, |row| *row = DriveRow::default());
+    }
+
+    fn set_volume_row(&mut self, volume: VolumeId, row: VolumeRow) {
+        let old = self.pools.volumes.remove(&volume).unwrap_or_default();
+        if old != row {
+            self.mark_dirty(Key::Placement(volume));
+        }
+        if row != VolumeRow::default() {
+            self.pools.volumes.insert(volume, row);
+        }
+    }
+
+    fn update_drive_row(&mut self, drive: DriveId, update: impl FnOnce(&mut DriveRow)) {
+        let old = self.pools.drives.remove(&drive).unwrap_or_default();
+        let mut row = old.clone();
+        update(&mut row);
+        if old != row {
+            self.mark_dirty(Key::DrivePool(drive));
+        }
+        if row != DriveRow::default() {
+            self.pools.drives.insert(drive, row);
+        }
+    }
+}

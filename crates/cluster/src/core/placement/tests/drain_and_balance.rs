@@ -1,0 +1,183 @@
+//! Jobs that move replicas (drain and balance), and the relocation of a resync that makes no progress.
+
+use crate::testing::fleet::{Fleet, drive};
+use crate::testing::{World, drive_of};
+use crate::{AdminRefusal, AdminRequest, AdminResponse, JobKind, JobState, Op};
+use proto::{BranchId, JobId, NodeId, Span};
+use schema::v1;
+
+fn job(fleet: &mut Fleet, id: u64) -> v1::Job {
+    match fleet.admin(AdminRequest::JobShow { job: JobId(id) }) {
+        Ok(AdminResponse::Jobs(mut all)) => all.remove(0),
+        other => panic!("{other:?}"),
+    }
+}
+fn drain(n: u32, drain: bool) -> AdminRequest {
+    AdminRequest::NodeDrain { node: format!("node-{n}"), drain }
+}
+fn started(id: u64) -> Result<AdminResponse, AdminRefusal> {
+    Ok(AdminResponse::JobStarted { job: JobId(id) })
+}
+/// Returns the number of replicas on each node.
+fn loads(fleet: &Fleet) -> Vec<u64> {
+    fleet.nodes.keys().map(|n| fleet.state.replicas_on(drive(n.0))).collect()
+}
+/// Runs until job `id` ends, and checks that every chunk of `branch` keeps three in-sync replicas meanwhile.
+fn run_until_job_ends(fleet: &mut Fleet, id: u64, branch: BranchId, secs: u64) {
+    for _ in 0..secs * 10 {
+        fleet.run(Span::millis(100));
+        let least = fleet
+            .state
+            .chunks(branch)
+            .expect("the object exists")
+            .iter()
+            .map(|(_, c)| c.in_sync_count())
+            .min();
+        assert!(least >= Some(3), "{least:?}");
+        if fleet.state.jobs()[&JobId(id)].state != JobState::Running {
+            return;
+        }
+    }
+    panic!("{:?}; {:?}", job(fleet, id), fleet.state.jobs());
+}
+
+#[test]
+fn a_drain_job_ends_when_the_node_is_empty() {
+    let (mut fleet, branch) = Fleet::with_volume(5, 500);
+    let n = (1..=5).rev().find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some node has a replica");
+    fleet.guest(n % 5 + 1, branch);
+    fleet.fill = 1;
+    let initial = fleet.replicas_on_node(branch, n) as u64;
+    assert_eq!(fleet.admin(drain(n, true)), started(1));
+    assert_eq!(fleet.admin(drain(n, true)), started(1), "a retry returns the same job");
+    let at_start = job(&mut fleet, 1);
+    assert_eq!(
+        (&*at_start.kind().to_string(), at_start.target.clone(), &*at_start.state().to_string()),
+        ("drain", format!("node node-{n}"), "running")
+    );
+    assert_eq!((at_start.replicas_left, at_start.done, at_start.total), (initial, 0, 1 << 30));
+    fleet.until("half of the replicas moved", 60, |fleet| {
+        fleet.replicas_on_node(branch, n) as u64 <= initial / 2
+    });
+    fleet.run(Span::secs(2));
+    let half = job(&mut fleet, 1);
+    assert!(half.done > 0 && half.replicas_left < initial && half.problem.is_empty(), "{half:?}");
+    // Cancelling returns the node to service. Replicas that have moved stay where they are.
+    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    assert!(!fleet.state.nodes()[&NodeId(n)].drain);
+    assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Cancelled);
+    fleet.until_healthy("v", 60);
+    fleet.fill = 50;
+    assert_eq!(fleet.admin(drain(n, true)), started(2));
+    run_until_job_ends(&mut fleet, 2, branch, 60);
+    assert_eq!((fleet.replicas_on_node(branch, n), fleet.state.jobs()[&JobId(2)].state), (0, JobState::Done));
+    assert!(fleet.state.nodes()[&NodeId(n)].drain, "the node stays marked as drained");
+    fleet.admin(drain(n, false)).expect("the drain is revoked");
+    assert_eq!(fleet.state.jobs()[&JobId(2)].state, JobState::Done);
+}
+
+#[test]
+fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
+    let (mut fleet, branch) = Fleet::with_guest(3, 64);
+    fleet.admin(drain(2, true)).expect("the drain starts");
+    fleet.run(Span::secs(90));
+    let blocked = job(&mut fleet, 1);
+    assert!(blocked.problem.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
+    fleet.add(4);
+    run_until_job_ends(&mut fleet, 1, branch, 60);
+    assert_eq!((fleet.replicas_on_node(branch, 2), fleet.replicas_on_node(branch, 4)), (0, 4));
+}
+
+#[test]
+fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
+    let mut fleet = Fleet::new(4);
+    let held = fleet.ready("held", 480);
+    let idle = fleet.ready("idle", 480);
+    fleet.guest(1, held);
+    assert_eq!(loads(&fleet).iter().sum::<u64>(), 180);
+    fleet.add(5);
+    assert_eq!(fleet.state.jobs()[&JobId(1)].kind, JobKind::Balance);
+    run_until_job_ends(&mut fleet, 1, held, 300);
+    let after = loads(&fleet);
+    assert!(after[4] >= 25 && after.iter().all(|l| (25..=50).contains(l)), "36 would be even: {after:?}");
+    assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Done);
+    fleet.until("surplus replicas pruned", 60, |fleet| {
+        let no_surplus =
+            |b| fleet.state.chunks(b).expect("the object exists").iter().all(|(_, c)| c.members.len() == 3);
+        no_surplus(held) && no_surplus(idle)
+    });
+    fleet.settle(90);
+    let moved = fleet.placements();
+    // A second balance job has nothing to move.
+    assert_eq!(fleet.admin(AdminRequest::Balance), started(2));
+    run_until_job_ends(&mut fleet, 2, held, 30);
+    assert_eq!(fleet.placements(), moved);
+    fleet.settle(90);
+    fleet.run(Span::secs(5));
+    fleet.assert_idle(30);
+}
+
+#[test]
+fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
+    let (mut fleet, branch) = Fleet::with_guest(4, 480);
+    fleet.kill(3);
+    fleet.run(Span::secs(4));
+    fleet.add(5);
+    fleet.run(Span::secs(20));
+    assert_eq!(fleet.replicas_on_node(branch, 5), 0);
+    assert_eq!(job(&mut fleet, 1).problem, "paused until all nodes and drives are up");
+    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.start(3);
+    fleet.until_healthy("v", 60);
+    fleet.run(Span::secs(60));
+    assert_eq!(fleet.replicas_on_node(branch, 5), 0, "nothing is moved without the job");
+}
+
+#[test]
+fn a_stalled_resync_is_placed_elsewhere() {
+    let (mut fleet, branch) = Fleet::with_volume(4, 16);
+    let holders: Vec<u32> = (1..=4).filter(|n| fleet.replicas_on_node(branch, *n) > 0).collect();
+    fleet.guest(holders[0], branch);
+    fleet.kill(holders[2]);
+    fleet.run(Span::secs(4));
+    // The node returns, but the session cannot resync its replica.
+    fleet.resync_stalled = true;
+    fleet.start(holders[2]);
+    fleet.run(Span::secs(55));
+    assert!(fleet.placements() == 0);
+    fleet.until("placed elsewhere", 20, |fleet| fleet.placements() > 0);
+    fleet.run(Span::secs(2));
+    let shown = fleet.show("v");
+    assert!(
+        shown.faults.iter().any(|fault| fault.action.starts_with("no progress for ")),
+        "{:?}",
+        shown.faults
+    );
+    fleet.resync_stalled = false;
+    fleet.until_healthy("v", 60);
+}
+
+#[test]
+fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
+    let (mut world, _, branch) = World::with_volume(4, 16 << 20);
+    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(1), drain: true }), started(1));
+    assert_eq!(
+        world.admin(Op::DriveRetire { drive: drive_of(1), retire: true }),
+        started(2),
+        "retiring the drive is a separate job"
+    );
+    assert!(!world.internal(Op::MoveFinished { job: JobId(1) }), "one replica remains");
+    assert_eq!(world.state.jobs()[&JobId(1)].replicas, 1);
+    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(3));
+    assert!(world.internal(Op::MoveFinished { job: JobId(3) }));
+    assert!(!world.internal(Op::MoveFinished { job: JobId(3) }), "the job has already ended");
+    world.admin(Op::JobCancel { job: JobId(2) }).expect("the job is running");
+    assert!(!world.state.drives()[&drive_of(1)].retired && world.state.nodes()[&NodeId(1)].drain);
+    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(4));
+    world.down(4);
+    world.admin(Op::NodeRemove { node: NodeId(4) }).expect("the node is empty and down");
+    assert_eq!(world.state.jobs()[&JobId(4)].state, JobState::Done);
+    assert_eq!(world.admin(Op::Balance), started(5));
+    assert_eq!(world.admin(Op::Balance), started(5));
+    assert!(world.state.is_healthy(branch));
+}

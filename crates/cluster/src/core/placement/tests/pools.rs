@@ -1,0 +1,394 @@
+//! Pools, failure domains, and the jobs that move replicas between them.
+
+use crate::core::calls::admin::SnapshotName;
+use crate::core::placement::pools::{FailureDomain, Media, Placement, PoolOp, PoolRequest, Registration};
+use crate::testing::fleet::{Fleet, clone_request, create_request, delete_request, drive, snapshot_request};
+use crate::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange, JobState, MetaState};
+use errors::ErrorCode;
+use proto::{BranchId, Configuration, DriveId, JobId, NodeId, ProcessNumber, Span};
+use std::collections::BTreeSet;
+
+type Outcome = Result<AdminResponse, AdminRefusal>;
+
+fn second(n: u32) -> DriveId {
+    DriveId(2000 + u64::from(n))
+}
+
+/// Like [`fleet`], with a second drive in each node, which is in the pool `fast`.
+fn two_pools(nodes: u32) -> Fleet {
+    let mut fleet = Fleet::new(nodes);
+    (1..=nodes).for_each(|n| fleet.add_second_drive(n));
+    assert_eq!(assign(&mut fleet, "fast", (1..=nodes).map(second), false), Ok(AdminResponse::Done));
+    fleet
+}
+
+fn change(fleet: &mut Fleet, op: PoolOp) -> Outcome {
+    fleet.admin(AdminRequest::Pools(PoolRequest::Change(op)))
+}
+
+fn assign(
+    fleet: &mut Fleet,
+    pool: &str,
+    drives: impl IntoIterator<Item = DriveId>,
+    keep_data: bool,
+) -> Outcome {
+    let create = !fleet.state.pool_exists(pool);
+    let drives = drives.into_iter().collect();
+    change(fleet, PoolOp::Assign { pool: pool.into(), create, from: None, drives, keep_data })
+}
+
+fn move_to(fleet: &mut Fleet, name: &str, to: Placement) -> Outcome {
+    let name = name.into();
+    let pool = Some(to.pool);
+    let domain = Some(to.domain);
+    let zones = Some(to.zones);
+    fleet.admin(AdminRequest::Pools(PoolRequest::Move { name, pool, domain, zones, used: None }))
+}
+
+fn by_zone() -> Placement {
+    Placement { domain: FailureDomain::Zone, ..Placement::default() }
+}
+
+/// Gives node 1 the first letter of `zones` as its zone, and so on.
+pub fn set_zones(fleet: &mut Fleet, zones: &str) {
+    for (n, zone) in (1..).zip(zones.chars()) {
+        let node = NodeId(n);
+        let zone = zone.to_string();
+        let address = format!("h{n}:1");
+        let process = ProcessNumber(fleet.nodes[&node].process);
+        let register = AdminRequest::NodeRegister { node, zone, address, identity: n.into(), process };
+        fleet.admin(register).expect("the node registers");
+    }
+}
+
+fn job(outcome: Outcome) -> JobId {
+    let Ok(AdminResponse::JobStarted { job }) = outcome else { panic!("no job: {outcome:?}") };
+    job
+}
+
+fn code(outcome: Outcome) -> ErrorCode {
+    outcome.expect_err("the request is refused").code()
+}
+
+fn configurations(fleet: &Fleet) -> impl Iterator<Item = Configuration> {
+    fleet
+        .state
+        .branches()
+        .keys()
+        .filter_map(|b| fleet.state.chunks(*b))
+        .flat_map(|c| c.iter().map(|(_, c)| c))
+}
+
+/// Returns the fewest zones in which a chunk has in-sync replicas.
+fn fewest_zones(fleet: &Fleet) -> usize {
+    let zones = |c: Configuration| {
+        BTreeSet::from_iter(c.in_sync().map(|m| &fleet.state.nodes()[&m.location.node].zone)).len()
+    };
+    configurations(fleet).map(zones).min().expect("there are chunks")
+}
+
+/// Runs until the job is done. Every chunk must have in-sync replicas on `least` nodes meanwhile.
+fn finish(fleet: &mut Fleet, job: JobId, least: usize) {
+    fleet.until("the job ends", 120, |fleet| {
+        let nodes = |c: Configuration| BTreeSet::from_iter(c.in_sync().map(|m| m.location.node)).len();
+        assert!(configurations(fleet).all(|c| nodes(c) >= least));
+        fleet.state.jobs()[&job].state != JobState::Running
+    });
+    assert_eq!(fleet.state.jobs()[&job].state, JobState::Done);
+    fleet.state.check();
+    assert!(MetaState::load(fleet.state.rows()).expect("the rows load") == fleet.state);
+}
+
+/// Returns the pools that hold replicas of the branch, separated by spaces.
+fn pools_of(fleet: &Fleet, branch: BranchId) -> String {
+    let state = &fleet.state;
+    let holders =
+        state.drives().keys().filter(|d| state.branches_on(**d).is_some_and(|on| on.contains_key(&branch)));
+    Vec::from_iter(BTreeSet::from_iter(holders.map(|d| state.pool_of(*d)))).join(" ")
+}
+
+fn is_misplaced(fleet: &mut Fleet) -> bool {
+    fleet.health_codes().contains(&"VOLUME_MISPLACED".to_owned())
+}
+
+/// Sends a request that waits for a session, and runs until all sessions have ended.
+pub fn complete(fleet: &mut Fleet, id: u128, request: AdminRequest) {
+    let token = fleet.submit(id << 32, request);
+    fleet.response(token, 20).expect("the request succeeds");
+    fleet.run(Span::secs(3));
+    fleet.settle(30);
+}
+
+#[test]
+fn a_move_covers_all_branches_keeps_the_redundancy_and_survives_an_election() {
+    let mut fleet = two_pools(3);
+    let old = fleet.ready("v", 320);
+    complete(&mut fleet, 1, snapshot_request("v", "s", 1));
+    complete(&mut fleet, 2, snapshot_request("v", "t", 2));
+    let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
+    complete(&mut fleet, 3, AdminRequest::VolumeRollback { name, safety: None });
+    complete(&mut fleet, 4, clone_request(Some("s"), "early", 3));
+    let new = proto::BranchId(fleet.show("v").branch);
+    let early = proto::BranchId(fleet.show("early").branch);
+    assert_eq!([old, new].map(|branch| pools_of(&fleet, branch)), ["default"; 2]);
+
+    fleet.fill = 1;
+    let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
+    assert_eq!(job(move_to(&mut fleet, "v", Placement::in_pool("fast"))), id, "a retry returns the same job");
+    assert_eq!(code(move_to(&mut fleet, "v", Placement::default())), ErrorCode::JOB_RUNNING);
+    assert_eq!(fleet.show("v").placement.unwrap().misplaced_replicas, 120);
+    fleet.run(Span::secs(6));
+    let Ok(AdminResponse::Jobs(jobs)) = fleet.admin(AdminRequest::JobShow { job: id }) else { panic!() };
+    assert!(0 < jobs[0].done && jobs[0].done < jobs[0].total && jobs[0].problem.is_empty(), "{jobs:?}");
+    fleet.change_leader();
+    finish(&mut fleet, id, 3);
+    assert_eq!([old, new, early].map(|branch| pools_of(&fleet, branch)), ["fast", "fast", "default"]);
+    assert_eq!(fleet.show("early").placement.unwrap().inherited_pools, ["fast"]);
+    fleet.settle(30);
+    fleet.run(Span::secs(5));
+    fleet.assert_idle(30);
+}
+
+#[test]
+fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
+    let mut fleet = two_pools(5);
+    fleet.set("down_out", "10s");
+    let v = fleet.ready("v", 160);
+    let other = fleet.ready("other", 16);
+    let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
+    finish(&mut fleet, id, 3);
+    complete(&mut fleet, 1, AdminRequest::VolumeGrow { name: "v".into(), by: 160 << 20 });
+    complete(&mut fleet, 2, clone_request(None, "clone", 1));
+    let id = job(fleet.admin(AdminRequest::Balance));
+    finish(&mut fleet, id, 3);
+    let id = job(fleet.admin(AdminRequest::DriveRetire { drive: second(1), retire: true }));
+    finish(&mut fleet, id, 3);
+    assert!(fleet.state.replicas_on(second(2)) > 0);
+    fleet.kill(2);
+    fleet.until("rebuilt", 60, |fleet| fleet.state.replicas_on(second(2)) == 0);
+    let clone = proto::BranchId(fleet.show("clone").branch);
+    assert_eq!([v, clone, other].map(|branch| pools_of(&fleet, branch)), ["fast", "fast", "default"]);
+
+    // The default pool has drives to spare, but they are of no use to the volume.
+    fleet.run(Span::secs(5));
+    let change = ClassChange { copies: Some(5), min_in_sync: None };
+    assert_eq!(
+        code(fleet.admin(AdminRequest::VolumeSet { name: "v".into(), change })),
+        ErrorCode::TOO_FEW_DOMAINS
+    );
+    fleet.admin(AdminRequest::DriveRetire { drive: second(3), retire: true }).expect("the drain starts");
+    fleet.run(Span::secs(20));
+    let (_, reason) = fleet.job_states().pop().expect("the drain is listed");
+    assert!(reason.starts_with("no other node has capacity"), "{reason}");
+    assert_eq!(pools_of(&fleet, v), "fast");
+}
+
+#[test]
+fn a_move_does_not_wait_for_a_source_node_that_is_down() {
+    let mut fleet = two_pools(4);
+    let branch = fleet.ready("v", 64);
+    let holder = (1..=4).find(|n| fleet.state.replicas_on(drive(*n)) > 0).expect("some node has a replica");
+    fleet.kill_until_down(holder, 10);
+    let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
+    finish(&mut fleet, id, 2);
+    assert!(pools_of(&fleet, branch) == "fast" && fleet.state.is_healthy(branch));
+}
+
+#[test]
+fn a_cancelled_move_restores_the_placement_and_moves_nothing_more() {
+    let mut fleet = two_pools(3);
+    let branch = fleet.ready("v", 64);
+    let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
+    fleet.until("started", 20, |fleet| fleet.placements() > 0);
+    fleet.admin(AdminRequest::JobCancel { job: id }).expect("the job is running");
+    let placements = fleet.placements();
+    fleet.run(Span::secs(30));
+    assert_eq!((fleet.placements(), &*pools_of(&fleet, branch)), (placements, "default fast"));
+    assert!(
+        fleet.state.placement(fleet.state.volume_named("v").unwrap().0).is_default()
+            && is_misplaced(&mut fleet)
+    );
+    let id = job(move_to(&mut fleet, "v", Placement::default()));
+    finish(&mut fleet, id, 3);
+    assert!(pools_of(&fleet, branch) == "default" && !is_misplaced(&mut fleet));
+
+    let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
+    fleet.admin(delete_request("v", true, false)).expect("the volume is deleted");
+    assert_eq!(fleet.state.jobs()[&id].state, JobState::Aborted);
+    fleet.state.check();
+}
+
+#[test]
+fn moves_that_would_not_fit_are_refused() {
+    let mut fleet = two_pools(4);
+    let large = fleet.ready("v", 16);
+    let also_large = fleet.ready("w", 16);
+    let ballast = fleet.ready("ballast", 16);
+    let id = job(move_to(&mut fleet, "ballast", Placement::in_pool("fast")));
+    finish(&mut fleet, id, 3);
+    fleet.replica_bytes = [(large, 400 << 30), (also_large, 400 << 30), (ballast, 650 << 30)].into();
+    fleet.run(Span::secs(3));
+    assert_eq!(code(move_to(&mut fleet, "ballast", Placement::default())), ErrorCode::POOL_FULL);
+    assert_eq!(code(move_to(&mut fleet, "v", Placement::in_pool("absent"))), ErrorCode::NOT_FOUND);
+    assert_eq!(code(move_to(&mut fleet, "v", by_zone())), ErrorCode::TOO_FEW_DOMAINS, "no node has a zone");
+    job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
+    assert_eq!(
+        code(move_to(&mut fleet, "w", Placement::in_pool("fast"))),
+        ErrorCode::POOL_FULL,
+        "the space is promised to v"
+    );
+}
+
+#[test]
+fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
+    let mut fleet = Fleet::new(4);
+    let branch = fleet.ready("v", 64);
+    let holders = Vec::from_iter((1..=4).filter(|n| fleet.state.replicas_on(drive(*n)) > 0));
+    let [first, next] = [drive(holders[0]), drive(holders[1])];
+    fleet.used = (1..=4).map(|n| (NodeId(n), 1000 << 30)).collect();
+    fleet.run(Span::secs(2));
+    assert_eq!(code(assign(&mut fleet, "bulk", [first], false)), ErrorCode::POOL_FULL);
+    assert!(!fleet.state.pool_exists("bulk"));
+    fleet.used.clear();
+    fleet.run(Span::secs(2));
+    let id = job(assign(&mut fleet, "bulk", [first], false));
+    finish(&mut fleet, id, 3);
+    assert_eq!(pools_of(&fleet, branch), "default");
+    assert_eq!(code(assign(&mut fleet, "bulk", [next], false)), ErrorCode::DRIVES_NEEDED);
+
+    // The volume follows its drives once all of them have changed pools.
+    let placements = fleet.placements();
+    assert_eq!(assign(&mut fleet, "bulk", [next], true), Ok(AdminResponse::Done));
+    fleet.run(Span::secs(10));
+    assert!(is_misplaced(&mut fleet));
+    assert_eq!(assign(&mut fleet, "bulk", (1..=4).map(drive), true), Ok(AdminResponse::Done));
+    assert_eq!(
+        (fleet.state.placement(fleet.state.volume_named("v").unwrap().0), fleet.placements()),
+        (Placement::in_pool("bulk"), placements)
+    );
+    assert_eq!(code(fleet.admin(create_request("w", 1 << 20, None, 3))), ErrorCode::POOL_REQUIRED);
+
+    let delete = PoolOp::Delete { pool: "bulk".into() };
+    assert_eq!(code(change(&mut fleet, delete.clone())), ErrorCode::POOL_IN_USE);
+    assert_eq!(assign(&mut fleet, "default", (1..=4).map(drive), true), Ok(AdminResponse::Done));
+    assert_eq!(change(&mut fleet, delete), Ok(AdminResponse::Done));
+    assert!(!fleet.state.has_pools() && !is_misplaced(&mut fleet));
+}
+
+#[test]
+fn automatic_copies_follow_the_nodes_of_the_pool() {
+    let mut fleet = two_pools(3);
+    assign(&mut fleet, "fast", [drive(3)], false).expect("the drive is empty");
+    let mut create = create_request("v", 1 << 20, None, 3);
+    if let AdminRequest::VolumeCreate { class, .. } = &mut create {
+        *class = Class { automatic: true, ..Class::default() };
+    }
+    complete(&mut fleet, 1, create);
+    assert_eq!(fleet.show("v").copies, 2);
+    let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
+    finish(&mut fleet, id, 2);
+    fleet.until_healthy("v", 30);
+    let shown = fleet.show("v");
+    assert_eq!((shown.copies, &*pools_of(&fleet, proto::BranchId(shown.branch))), (3, "fast"));
+}
+
+#[test]
+fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
+    let mut fleet = Fleet::new(6);
+    fleet.set("down_out", "10s");
+    let branch = fleet.ready("v", 160);
+    let mut nodes = Vec::from_iter(1..=6);
+    nodes.sort_by_key(|n| std::cmp::Reverse(fleet.replicas_on_node(branch, *n)));
+    let zone_of =
+        |n| ["a", "a", "b", "b", "c", "c"][nodes.iter().position(|other| *other == n).expect("a node")];
+    set_zones(&mut fleet, &String::from_iter((1..=6).map(zone_of)));
+    assert_eq!(fewest_zones(&fleet), 2);
+    let id = job(move_to(&mut fleet, "v", by_zone()));
+    finish(&mut fleet, id, 3);
+    complete(&mut fleet, 1, AdminRequest::VolumeGrow { name: "v".into(), by: 160 << 20 });
+    complete(&mut fleet, 2, clone_request(None, "clone", 1));
+    assert_eq!(fewest_zones(&fleet), 3);
+
+    // A node's replicas are rebuilt in its own zone. Those of a whole zone are not rebuilt at all.
+    fleet.kill(nodes[0]);
+    fleet.until("rebuilt", 60, |fleet| fleet.state.replicas_on(drive(nodes[0])) == 0);
+    assert_eq!(fewest_zones(&fleet), 3);
+    let placements = fleet.placements();
+    fleet.kill(nodes[1]);
+    fleet.run(Span::secs(60));
+    assert_eq!(fleet.placements(), placements);
+    assert!(fleet.show("v").faults[0].action.starts_with("no other node has capacity"));
+    complete(&mut fleet, 3, AdminRequest::VolumeGrow { name: "v".into(), by: 16 << 20 });
+    fleet.start(nodes[0]);
+    fleet.until("rebuilt", 120, |fleet| fleet.state.replicas_on(drive(nodes[1])) == 0);
+    fleet.until_healthy("v", 60);
+    assert_eq!(fewest_zones(&fleet), 3);
+}
+
+#[test]
+fn a_returning_replica_and_its_replacement_do_not_displace_another_zone() {
+    let mut fleet = Fleet::new(3);
+    set_zones(&mut fleet, "abc");
+    fleet.set("down_out", "10s");
+    fleet.set("auto_balance", "off");
+    let branch = fleet.ready("v", 16);
+    assert_eq!(move_to(&mut fleet, "v", by_zone()), Ok(AdminResponse::Done));
+    (4..=6).for_each(|n| fleet.add(n));
+    set_zones(&mut fleet, "abccbb");
+    fleet.guest(2, branch);
+    fleet.resync_stalled = true;
+    fleet.kill(3);
+    fleet.until("replaced", 30, |fleet| fleet.replicas_on_node(branch, 4) == 1);
+    fleet.start(3);
+    fleet.kill_until_down(1, 10);
+    fleet.resync_stalled = false;
+    fleet.run(Span::secs(3));
+    fleet.start(1);
+    fleet.until("three replicas", 60, |fleet| configurations(fleet).all(|c| c.members.len() == 3));
+    fleet.until_healthy("v", 60);
+    assert_eq!(fewest_zones(&fleet), 3);
+}
+
+#[test]
+fn a_change_of_zone_causes_a_warning_and_moves_nothing_by_itself() {
+    let mut fleet = Fleet::new(5);
+    set_zones(&mut fleet, "abcdd");
+    let branch = fleet.ready("v", 64);
+    let allowed = Placement { zones: ["a", "b", "c"].map(String::from).into(), ..by_zone() };
+    if let Ok(AdminResponse::JobStarted { job }) = move_to(&mut fleet, "v", allowed.clone()) {
+        finish(&mut fleet, job, 3);
+    }
+    let loads = |fleet: &Fleet| [1, 2, 3, 4, 5].map(|n| fleet.replicas_on_node(branch, n));
+    assert_eq!(loads(&fleet), [4, 4, 4, 0, 0]);
+    set_zones(&mut fleet, "abbcd");
+    fleet.run(Span::secs(30));
+    assert!(loads(&fleet) == [4, 4, 4, 0, 0] && is_misplaced(&mut fleet));
+    let id = job(move_to(&mut fleet, "v", allowed));
+    finish(&mut fleet, id, 3);
+    assert_eq!((fewest_zones(&fleet), loads(&fleet)[3], is_misplaced(&mut fleet)), (3, 4, false));
+}
+
+#[test]
+fn a_drive_registers_with_its_pool_and_media_type() {
+    let register = |fleet: &mut Fleet, n, pool: Option<&str>| {
+        let node = NodeId(1);
+        let path = "p".into();
+        let pool = pool.map(String::from);
+        let registration =
+            Registration { node, drive: drive(n), capacity: 1 << 40, path, pool, media: Some(Media::Hdd) };
+        change(fleet, PoolOp::Register(registration)).expect("the drive is registered");
+    };
+    let mut fleet = Fleet::new(1);
+    register(&mut fleet, 7, Some("bulk"));
+    register(&mut fleet, 1, Some("bulk"));
+    assert_eq!(
+        [7, 1].map(|n| fleet.state.pool_of(drive(n))),
+        ["bulk", "default"],
+        "a known drive keeps its pool"
+    );
+    change(&mut fleet, PoolOp::SetMedia { drive: drive(1), media: Some(Media::Ssd) })
+        .expect("the drive exists");
+    register(&mut fleet, 1, None);
+    let found = [Media::Ssd, Media::Nvme].map(|media| fleet.state.pool_with_media(media));
+    assert_eq!(found, [Some("default".to_owned()), None]);
+}

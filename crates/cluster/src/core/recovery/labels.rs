@@ -1,0 +1,122 @@
+//! Gives recovered volumes their names, and puts deleted ones back in the trash.
+//!
+//! Guests open volumes by name, so a wrong name gives a guest another guest's disk. Drives therefore store a
+//! [`VolumeLabel`], which metad sends again whenever it changes. The newest label on any drive overrides the
+//! backup. If a drive missed a change and two volumes claim one name, the newer claim wins, whichever is
+//! reported first, and the other volume gets its branch ID as a suffix.
+
+use crate::core::branches::rows::{Trashed, Volume};
+use crate::core::tables::Key;
+use crate::core::tables::changelog::Change;
+use crate::state::MetaState;
+use proto::limits::NAME_MAX;
+use proto::{BranchId, CommitIndex, VolumeId, VolumeLabel};
+use schema::event::EventKind;
+
+/// The minimum retention of a volume that recovery puts in the trash. Its real deadline is lost, and so may
+/// be the cluster's setting.
+const RETENTION_MIN_MS: u64 = 30 * 86_400_000;
+
+impl MetaState {
+    /// Records that an administrator has renamed, deleted or restored a volume, and notifies its drives.
+    pub(crate) fn label_changed(&mut self, volume: VolumeId, branch: BranchId) {
+        if self.recovery.as_mut().is_some_and(|r| r.labels_as_of.remove(&volume).is_some()) {
+            self.mark_dirty(Key::Recovery);
+        }
+        self.queue_retention_lists(branch);
+    }
+
+    /// Returns the newest label that any drive has reported for the branch.
+    pub(super) fn found_label(&self, branch: BranchId) -> Option<&VolumeLabel> {
+        self.found_of(branch).map(|(_, found)| &found.label).max_by_key(|label| label.as_of)
+    }
+
+    /// Returns whether a label from `as_of` is newer than the volume's current one.
+    fn is_newer_than_label(&self, as_of: CommitIndex, volume: VolumeId) -> bool {
+        self.recovery.as_ref().and_then(|r| r.labels_as_of.get(&volume)).is_some_and(|known| *known < as_of)
+    }
+
+    /// Applies the label on the drives to a volume from the backup, if the label is newer.
+    pub(super) fn recover_label(&mut self, at: u64, branch: BranchId, recorded: &VolumeLabel) {
+        let id = self.branches[&branch].volume;
+        let Some(volume) = self.any_volume(id).filter(|volume| volume.branch == branch).cloned() else {
+            return;
+        };
+        if self.is_newer_than_label(recorded.as_of, id) && self.check_volume_name(&recorded.name).is_ok() {
+            self.place_volume(at, id, volume, recorded);
+        }
+        self.correct_label(branch, recorded);
+    }
+
+    /// Sends the volume's label to its drives if they have `recorded` a different one.
+    pub(super) fn correct_label(&mut self, branch: BranchId, recorded: &VolumeLabel) {
+        if self.label(branch) != (VolumeLabel { as_of: self.list_index(), ..recorded.clone() }) {
+            self.queue_retention_lists(branch);
+        }
+    }
+
+    /// Stores a new or existing volume under `label`.
+    pub(super) fn place_volume(&mut self, at: u64, id: VolumeId, mut volume: Volume, label: &VolumeLabel) {
+        let trashed = self.trash.remove(&id);
+        if let Some(old) = self.volumes.remove(&id) {
+            self.index.volume_names.remove(&old.name);
+        }
+        volume.name.clone_from(&label.name);
+        self.record_change(Change::Branch(volume.branch));
+        if label.in_trash {
+            let retention_ms = self.settings.trash_ms.max(RETENTION_MIN_MS);
+            let row = match trashed {
+                Some(earlier) => Trashed { volume, ..earlier },
+                None => Trashed {
+                    volume,
+                    trashed_ms: at,
+                    trashed_index: self.applied(),
+                    until_ms: at.saturating_add(retention_ms),
+                    until_uptime_ms: self.uptime_ms().saturating_add(retention_ms),
+                },
+            };
+            self.trash.insert(id, row);
+            self.set_usage(id, None);
+        } else {
+            match self.index.volume_names.get(&label.name).copied() {
+                Some(holder) if self.is_newer_than_label(label.as_of, holder) => self.displace(at, holder),
+                Some(_) => volume.name = self.substitute_name(at, &volume),
+                None => {}
+            }
+            self.index.volume_names.insert(volume.name.clone(), id);
+            self.volumes.insert(id, volume);
+        }
+        if let Some(recovery) = &mut self.recovery {
+            recovery.labels_as_of.insert(id, label.as_of);
+        }
+        [Key::Volume(id), Key::Trash(id), Key::Recovery].into_iter().for_each(|key| self.mark_dirty(key));
+    }
+
+    /// Takes the name from a volume whose claim to it has turned out to be outdated.
+    fn displace(&mut self, at: u64, id: VolumeId) {
+        let old = self.volumes[&id].clone();
+        let name = self.substitute_name(at, &old);
+        self.index.volume_names.remove(&old.name);
+        self.index.volume_names.insert(name.clone(), id);
+        self.volumes.insert(id, Volume { name, ..old });
+        self.mark_dirty(Key::Volume(id));
+        self.queue_retention_lists(old.branch);
+    }
+
+    /// Chooses an unused name for a volume that cannot have its own, and logs a warning.
+    fn substitute_name(&mut self, at: u64, volume: &Volume) -> String {
+        let mut suffix = format!("-{}", volume.branch);
+        loop {
+            let stem = volume.name.chars().take(NAME_MAX.saturating_sub(suffix.len()));
+            let name: String = stem.chain(suffix.chars()).collect();
+            if !self.index.volume_names.contains_key(&name) {
+                self.log_event(
+                    at,
+                    EventKind::NameSuperseded { name: volume.name.clone(), instead: name.clone() },
+                );
+                return name;
+            }
+            suffix.push('x');
+        }
+    }
+}

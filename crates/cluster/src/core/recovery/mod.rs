@@ -1,0 +1,238 @@
+//! Recovery after the metadata was restored from a backup or rebuilt from the drives alone.
+//!
+//! In both cases the drives know more than the metadata does. Each drive therefore reports an *inventory* of
+//! its replicas (`Op::Inventory`), and until then every branch is *frozen*. A frozen branch cannot be attached,
+//! and none of its replicas are placed, erased or removed. Requests from a session that is still running are
+//! treated as if there were no leader, so its I/O continues.
+//!
+//! A branch is unfrozen once all members of its newest configurations have reported. Branches that exist only
+//! on drives are listed as *found* until an administrator adopts or discards them. When rebuilding from the
+//! drives alone, they are adopted automatically.
+//!
+//! Read `restore.rs`, `inventory.rs`, `reconstruct.rs`, `adopt.rs` and `labels.rs` in that order. See
+//! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
+
+mod adopt;
+pub mod damage;
+mod inventory;
+mod labels;
+mod reconstruct;
+pub(crate) mod requests;
+mod restore;
+mod stale;
+#[cfg(test)]
+pub(crate) mod tests;
+pub(crate) mod verify;
+mod view;
+
+pub use reconstruct::Blocker;
+pub use reconstruct::CONFIG_NUMBER_GAP;
+
+use crate::core::tables::Key;
+use crate::state::MetaState;
+use proto::inventory::BranchInventory;
+use proto::limits::LINEAGE_BITS;
+use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, MountId, NodeId, VolumeId};
+use schema::refusal::AdminRefusal;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The progress of recovery. The row exists from the first restore onwards.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Recovery {
+    /// When the metadata was last restored, in Unix milliseconds.
+    pub restored_ms: u64,
+    /// For each branch in the backup, the version up to which the backup knows its history. A branch that was
+    /// already frozen in the backup keeps its earlier version.
+    pub known_as_of: BTreeMap<BranchId, CommitIndex>,
+    /// For each recovered volume, the version as of which its label is known. The entry is removed when an
+    /// administrator changes the label, which then overrides anything on the drives.
+    pub labels_as_of: BTreeMap<VolumeId, CommitIndex>,
+    /// There was no backup, so complete branches are adopted automatically.
+    pub from_drives: bool,
+    /// For each restore, the IDs that the lost metadata may have allocated.
+    pub lost_ids: Vec<LostIds>,
+    /// Drives whose inventory is complete.
+    pub reported: BTreeSet<DriveId>,
+    /// For drives with a partial inventory: the mount that is reporting, and the parts received.
+    pub parts: BTreeMap<DriveId, (MountId, BTreeSet<u32>)>,
+    /// Drives that an administrator has declared permanently lost.
+    pub lost_drives: BTreeSet<DriveId>,
+}
+
+/// The IDs that the lost metadata may have allocated. Each range excludes its start and includes its end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LostIds {
+    /// The range of node IDs.
+    pub nodes: (u32, u32),
+    /// The range of branch IDs.
+    pub branches: (u64, u64),
+    /// The range of replica incarnations.
+    pub incarnations: (u64, u64),
+}
+
+impl Recovery {
+    /// Returns the version up to which the backup knows the branch's history.
+    pub(crate) fn known_as_of(&self, branch: BranchId) -> CommitIndex {
+        self.known_as_of.get(&branch).copied().unwrap_or_default()
+    }
+}
+
+fn within<T: PartialOrd>(id: T, range: (T, T)) -> bool {
+    range.0 < id && id <= range.1
+}
+
+/// Returns the generated name for a snapshot whose real name was lost.
+fn found_name(branch: BranchId, generation: Generation) -> String {
+    format!("found-{branch}-{generation}")
+}
+
+impl MetaState {
+    /// Returns the recovery state, or `None` if the metadata was never restored.
+    pub fn recovery(&self) -> Option<&Recovery> {
+        self.recovery.as_ref()
+    }
+    /// Returns whether the branch is in the backup and has not been reconstructed yet.
+    pub fn is_frozen(&self, branch: BranchId) -> bool {
+        self.frozen.contains_key(&branch)
+    }
+    /// Returns, by drive, the reported replicas of a branch that are not in a current configuration.
+    pub(crate) fn found_of(&self, branch: BranchId) -> impl Iterator<Item = (DriveId, &BranchInventory)> {
+        let range = (branch, DriveId(0))..=(branch, DriveId(u64::MAX));
+        self.found.range(range).map(|((_, d), f)| (*d, f))
+    }
+    /// Returns the recovered branches that have leftover replicas on some drive. An administrator can discard
+    /// those replicas.
+    pub fn branches_with_leftovers(&self) -> BTreeSet<BranchId> {
+        let known = |b: &BranchId| self.branches.contains_key(b) && !self.is_frozen(*b);
+        self.found.keys().map(|(b, _)| *b).filter(known).collect()
+    }
+    /// Returns the first epoch of the current lineage. It exceeds every epoch that the lost metadata issued.
+    pub fn first_epoch(&self) -> Epoch {
+        Epoch(u32::from(self.header.lineage) << (32 - LINEAGE_BITS))
+    }
+    /// Returns the drives whose inventory is still awaited.
+    pub fn unreported_drives(&self) -> BTreeSet<DriveId> {
+        self.drives.keys().copied().filter(|d| self.awaits_inventory(*d)).collect()
+    }
+    /// Returns whether the drive has yet to report its replicas after a restore.
+    pub fn awaits_inventory(&self, drive: DriveId) -> bool {
+        self.recovery
+            .as_ref()
+            .is_some_and(|r| !r.reported.contains(&drive) && !r.lost_drives.contains(&drive))
+    }
+    /// Returns whether the branch is missing from the metadata although a drive has it or may have it.
+    fn is_lost(&self, branch: BranchId) -> bool {
+        let Some(r) = &self.recovery else { return false };
+        let given = r.lost_ids.iter().any(|l| within(branch.0, l.branches));
+        // When rebuilding from the drives alone, not even the set of drives is known at first.
+        let somewhere = || {
+            r.from_drives || self.found_of(branch).next().is_some() || !self.unreported_drives().is_empty()
+        };
+        given && !self.branches.contains_key(&branch) && somewhere()
+    }
+    /// Returns whether all decisions about the branch are suspended, because it is frozen or may yet be
+    /// found.
+    pub fn is_withheld(&self, branch: BranchId) -> bool {
+        self.is_frozen(branch) || self.is_lost(branch)
+    }
+    pub(crate) fn check_not_frozen(&self, branch: BranchId) -> Result<(), AdminRefusal> {
+        if !self.is_frozen(branch) {
+            return Ok(());
+        }
+        Err(AdminRefusal::Frozen { name: self.branch_name(branch), reason: self.frozen_reason(branch) })
+    }
+    /// Refuses to erase a frozen volume or its snapshots while inventories are outstanding, because they may
+    /// reveal clones.
+    pub(crate) fn check_inventory_complete(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
+        let waits =
+            |b: &BranchId| self.is_frozen(*b) && matches!(self.reconstruct(*b), Err(Blocker::Drives(_)));
+        self.branches_of(volume).find(waits).map_or(Ok(()), |b| self.check_not_frozen(b))
+    }
+    /// Returns whether any branch of the volume is frozen. Such a volume is not purged automatically: it may
+    /// have been restored from the trash after the backup, and be stored on drives that are offline.
+    pub fn has_frozen(&self, volume: VolumeId) -> bool {
+        self.branches_of(volume).any(|b| self.is_frozen(b))
+    }
+    /// Returns whether the lost metadata may have allocated the incarnation. Such a replica must not be
+    /// treated as an orphan.
+    pub(crate) fn is_lost_incarnation(&self, i: Incarnation) -> bool {
+        self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(i.0, l.incarnations))
+    }
+    /// Returns whether an unknown drive may have been added after the backup was taken.
+    pub fn may_be_added_since(&self, drive: DriveId) -> bool {
+        !self.drives.contains_key(&drive)
+            && self.recovery.as_ref().is_some_and(|r| !r.reported.contains(&drive))
+    }
+    /// Returns whether the lost metadata may have allocated the node ID.
+    pub fn is_lost_node_id(&self, node: NodeId) -> bool {
+        self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(node.0, l.nodes))
+    }
+
+    /// Returns the unadopted branches that are forked from this branch: from generation `of`, or from any if
+    /// it is `None`.
+    pub(crate) fn found_forks(&self, branch: BranchId, of: Option<Generation>) -> BTreeSet<BranchId> {
+        let reads = |f: &BranchInventory| {
+            let mut links = f.parent.into_iter().chain(f.relink.and_then(|relink| relink.point()));
+            links.any(|(p, g)| p == branch && of.is_none_or(|of| of == g))
+        };
+        let unknown = self.found.iter().filter(|((b, _), f)| !self.branches.contains_key(b) && reads(f));
+        unknown.map(|((b, _), _)| *b).collect()
+    }
+    /// Like `found_forks`, but returns names for messages.
+    pub(crate) fn found_clones(&self, branch: BranchId, of: Option<Generation>) -> Vec<String> {
+        let named = |b: BranchId| {
+            let name = self.found_label(b).map_or("", |label| &label.name);
+            format!("{name} ({b}, not adopted)")
+        };
+        self.found_forks(branch, of).into_iter().map(named).collect()
+    }
+
+    /// Requires a new inventory from a remounted drive, as long as recovery is unfinished. The new process
+    /// does not remember having reported, and may have followed the lost metad group in the meantime.
+    pub(crate) fn require_new_inventory(&mut self, drive: DriveId) {
+        let matters = !self.frozen.is_empty() || !self.found.is_empty();
+        let Some(r) = self.recovery.as_mut().filter(|_| matters) else { return };
+        if r.reported.remove(&drive) {
+            // The drive may have been declared lost because it lacked some replicas. It is online, and has
+            // the others.
+            r.lost_drives.remove(&drive);
+            self.mark_dirty(Key::Recovery);
+            self.forget_found(drive);
+        }
+    }
+    /// Discards all inventories after the lineage changed, because the drives reported them under the old
+    /// lineage.
+    fn reset_inventories(&mut self) {
+        let drives: BTreeSet<DriveId> = self.found.keys().map(|(_, d)| *d).collect();
+        drives.into_iter().for_each(|d| self.forget_found(d));
+        let Some(r) = &mut self.recovery else { return };
+        r.reported.clear();
+        r.parts.clear();
+        self.mark_dirty(Key::Recovery);
+    }
+    /// Returns the epoch for the branch's next session, or `None` if epochs are exhausted. The epoch is in
+    /// the current lineage, because drives that have reported reject older ones.
+    pub(crate) fn next_epoch(&self, branch: BranchId) -> Option<Epoch> {
+        let next = self.branches.get(&branch)?.epoch.next()?;
+        Some(next.max(self.first_epoch()))
+    }
+
+    /// Discards the inventory of a removed drive.
+    pub(crate) fn forget_inventory(&mut self, drive: DriveId) {
+        let Some(r) = &mut self.recovery else { return };
+        // The drive stays in `reported`, so that it is not mistaken for a drive that was added after the backup.
+        r.parts.remove(&drive);
+        self.mark_dirty(Key::Recovery);
+        self.forget_found(drive);
+    }
+
+    fn forget_found(&mut self, drive: DriveId) {
+        let branches: Vec<BranchId> =
+            self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b).collect();
+        for branch in branches {
+            self.found.remove(&(branch, drive));
+            self.mark_dirty(Key::Found(branch, drive));
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Turns a backup into the initial state of a new metad group.
+//!
+//! IDs, epochs and log indexes that were issued after the backup must never be issued again. Counters
+//! therefore jump past any value that they could have reached by now, based on the wall clock. If the backup
+//! contradicts that clock, they jump by a fixed amount. Epochs and retention lists continue in a new lineage.
+
+use super::{LostIds, Recovery, found_name};
+use crate::core::branches::rows::{JobState, SnapshotState};
+use crate::core::tables::changelog::ChangeLog;
+use crate::state::MetaState;
+use proto::limits::LINEAGE_BITS;
+use proto::{BranchId, ClusterId, Generation, LogIndex};
+use schema::backups::guard::Pause;
+use schema::event::{DownCause, EventKind};
+use schema::tiers::{ColdState, ColdVolume};
+use std::collections::BTreeSet;
+
+/// 2020-01-01 in Unix seconds. Counter bounds are computed from the time elapsed since then.
+const ID_EPOCH_SECS: u64 = 1_577_836_800;
+/// Fewer than 2^20 log entries or incarnations are assumed per second on average. At that rate, 64 bits last
+/// for 2^44 seconds, and a log index for 2^38 seconds.
+const ENTRIES_PER_SECOND_LOG2: u32 = 20;
+/// Fewer than 2^8 volumes or branches are assumed per second on average.
+const BRANCHES_PER_SECOND_LOG2: u32 = 8;
+/// The age that is assumed for a backup if the date gives no bound: a little more than a year.
+const ASSUMED_AGE_SECS: u64 = 1 << 25;
+/// The maximum number of nodes assumed to have been added since the backup.
+const NODE_ID_GAP: u32 = 1000;
+/// The highest lineage that fits in an epoch.
+pub(super) const LINEAGE_MAX: u8 = (1 << LINEAGE_BITS) - 1;
+
+impl MetaState {
+    /// Converts a loaded backup into a restored state: all branches are frozen, all nodes are down, and
+    /// running work is aborted. `at_ms` is the current time in Unix milliseconds.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the rows are inconsistent, which cannot happen for a state that [`MetaState::load`]
+    /// returned.
+    #[must_use]
+    pub fn restored(mut self, at_ms: u64) -> MetaState {
+        let known = self.list_index();
+        let lost = self.raise_ids(at_ms);
+        self.pause_intentions(at_ms);
+        let before = self.recovery.take().unwrap_or_default();
+        let known_of =
+            |b: &BranchId| if self.frozen.contains_key(b) { before.known_as_of(*b) } else { known };
+        let known_as_of = self.branches.keys().map(|b| (*b, known_of(b))).collect();
+        let volumes = self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume)));
+        let labels_as_of = volumes.map(|(id, v)| (*id, known_of(&v.branch))).collect();
+        let mut all = before.lost_ids;
+        all.push(lost);
+        self.recovery = Some(Recovery {
+            restored_ms: at_ms,
+            known_as_of,
+            labels_as_of,
+            lost_ids: all,
+            ..Recovery::default()
+        });
+        self.found.clear();
+        self.frozen = self.branches.keys().map(|b| (*b, at_ms)).collect();
+        self.abort_running_work(at_ms);
+        self.name_hidden();
+        // Frozen branches get no retention lists.
+        self.pending_lists.clear();
+        self.header.clock.resume_at(at_ms);
+        let uptime_ms = self.uptime_ms();
+        for node in self.nodes.values_mut() {
+            node.down_uptime_ms = uptime_ms;
+            node.down = Some((at_ms, DownCause::NoHeartbeat));
+            node.changes += 1;
+        }
+        for drive in self.drives.values_mut() {
+            // The drive's bounded mount history may no longer contain the mount that the backup confirmed
+            // last.
+            drive.mounts.clear();
+            drive.down = None;
+            drive.unknown = 0;
+        }
+        for t in self.trash.values_mut() {
+            // Restart the retention period. The volume may have been restored from the trash since, and that
+            // takes time to notice.
+            t.until_uptime_ms = uptime_ms.saturating_add(t.until_ms.saturating_sub(t.trashed_ms));
+        }
+        self.log_event(at_ms, EventKind::MetadataRestored { lineage: self.header.lineage });
+        self.audit_restore(at_ms);
+        self.clear_dirty();
+        self.changelog = ChangeLog::starting_at(self.header.applied);
+        self.rebuild_index().expect("the state was consistent and all running work was aborted");
+        self
+    }
+
+    /// Returns a state that knows only the cluster's identity and rebuilds everything else from drive
+    /// inventories.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `name` is not a valid name.
+    pub fn from_drives(cluster: ClusterId, name: &str, at_ms: u64) -> MetaState {
+        let mut state = MetaState::new();
+        // The caller has checked the name.
+        let created = state.apply_cluster_init(at_ms, cluster, name);
+        assert!(created.is_ok(), "cluster init failed on an empty state: {created:?}");
+        let mut state = state.restored(at_ms);
+        let recovery = state.recovery.as_mut().expect("just restored");
+        recovery.from_drives = true;
+        state
+    }
+
+    /// Advances all counters and the lineage. Returns the ranges that were skipped.
+    fn raise_ids(&mut self, at_ms: u64) -> LostIds {
+        let seconds = (at_ms / 1000).saturating_sub(ID_EPOCH_SECS);
+        let precedes_backup = at_ms < self.header.clock.wall_ms();
+        let above = |last: u64, bits: u32| {
+            let by_date = seconds << bits;
+            // A counter is ahead of the date if the clock is behind now, or was ahead in an earlier restore.
+            if precedes_backup || by_date <= last {
+                by_date.max(last + (ASSUMED_AGE_SECS << bits))
+            } else {
+                by_date
+            }
+        };
+        let header = &mut self.header;
+        let lost = LostIds {
+            nodes: (header.last_node, header.last_node.saturating_add(NODE_ID_GAP)),
+            branches: (header.last_branch, above(header.last_branch, BRANCHES_PER_SECOND_LOG2)),
+            incarnations: (header.last_incarnation, above(header.last_incarnation, ENTRIES_PER_SECOND_LOG2)),
+        };
+        header.last_node = lost.nodes.1;
+        header.last_branch = lost.branches.1;
+        header.last_incarnation = lost.incarnations.1;
+        header.last_volume = above(header.last_volume, BRANCHES_PER_SECOND_LOG2);
+        header.applied = LogIndex(above(header.applied.0, ENTRIES_PER_SECOND_LOG2));
+        header.lineage = (header.lineage + 1).min(LINEAGE_MAX);
+        lost
+    }
+
+    /// Ends the sessions, seals and jobs in the backup. Whatever their outcome was, they are no longer
+    /// running.
+    fn abort_running_work(&mut self, at_ms: u64) {
+        for b in self.branches.values_mut() {
+            b.session = None;
+            b.assigned = None;
+            b.sealing = None;
+            b.clean = false;
+            b.loss_accepted = false;
+            // The backup does not know why replicas were dropped after it.
+            b.has_outdated = true;
+        }
+        self.snapshots.retain(|_, s| s.state == SnapshotState::Sealed);
+        for kind in Vec::from_iter(self.index.moves.iter().map(|job| self.jobs[job].kind)) {
+            self.end_relocation(kind, JobState::Aborted);
+        }
+        for job in self.jobs.values_mut().filter(|j| j.state == JobState::Running) {
+            job.state = JobState::Aborted;
+            job.ended_ms = at_ms;
+        }
+    }
+
+    /// Stops the backup daemons' jobs, and pauses everything that deletes or overwrites by itself.
+    fn pause_intentions(&mut self, at_ms: u64) {
+        self.record_jump(self.header.clock.wall_ms(), at_ms);
+        self.put_record("", &Pause { since_ms: at_ms });
+        for task in Vec::from_iter(self.backups().pending_tasks().cloned()) {
+            self.put_record(&task.id.record_name(), &task.after_restore(at_ms));
+        }
+        for mut stored in self.backups().all::<schema::procedure::Procedure>() {
+            stored.value.cancel |= stored.value.is_running();
+            self.put_record(&stored.name, &stored.value);
+        }
+        // In this state, a recall keeps any local contents in a snapshot. A guest may have written them.
+        for cold in self.backups().all::<ColdVolume>() {
+            if !matches!(cold.value.state, ColdState::Recalled | ColdState::Conflict) {
+                self.put_record(&cold.name, &ColdVolume { state: ColdState::Cold, ..cold.value });
+            }
+        }
+    }
+
+    /// Makes hidden snapshots visible. A clone may have been created from one after the backup, so it must
+    /// not expire automatically.
+    fn name_hidden(&mut self) {
+        let hidden = self.snapshots.iter().filter(|(_, s)| s.is_fork_point()).map(|(key, _)| *key);
+        let hidden: BTreeSet<(BranchId, Generation)> = hidden.collect();
+        for key in hidden {
+            let volume = self.snapshots[&key].volume;
+            let name = self.free_snapshot_name(volume, key);
+            let row = self.snapshots.get_mut(&key).expect("listed above");
+            row.hidden = false;
+            row.name = name;
+        }
+    }
+
+    /// Returns a generated snapshot name that the volume does not use yet.
+    pub(super) fn free_snapshot_name(&self, volume: proto::VolumeId, key: (BranchId, Generation)) -> String {
+        let mut name = found_name(key.0, key.1);
+        let taken = |name: &str| self.index.snapshots.contains_key(&(volume, name.to_owned()));
+        while taken(&name) {
+            name.push('x');
+        }
+        name
+    }
+}

@@ -1,0 +1,40 @@
+//! The leader's side of `recovery accept-stale`. The replicated side is `core/recovery/stale/accept.rs`.
+//!
+//! A drive that is marked down may still be running, for example behind a failed control network. Its replicas could
+//! then keep serving an old session, which the accepted replica cannot fence. The leader therefore also requires that
+//! no heartbeat shows a trace of the drive.
+
+use crate::core::calls::lookup::find_volume;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::{DriveId, VolumeId};
+use schema::refusal::AdminRefusal;
+
+impl Service {
+    /// Looks up a volume, which may be in the trash, and checks that none of its lost replicas may be reachable.
+    pub(crate) fn volume_with_lost_replicas(
+        &self,
+        state: &MetaState,
+        name: String,
+    ) -> Result<VolumeId, AdminRefusal> {
+        let volume =
+            find_volume(state, &name).or_else(|error| state.find_trashed(&name).map_err(|_| error))?;
+        match state.lost_drives(volume).into_iter().find(|drive| self.may_be_reachable(state, *drive)) {
+            Some(drive) => {
+                let node = state.node_name(state.drives()[&drive].node);
+                Err(AdminRefusal::ReplicaMayBeReachable { name, drive, node })
+            }
+            None => Ok(volume),
+        }
+    }
+
+    fn may_be_reachable(&self, state: &MetaState, drive: DriveId) -> bool {
+        let Some(row) = state.drives().get(&drive).filter(|row| !row.rolled_back) else { return false };
+        match self.liveness.current(self.now, state.settings().node_dead(), row.node) {
+            Some(heartbeat) => heartbeat.drives.iter().any(|status| status.drive == drive && !status.failed),
+            None => {
+                !self.has_listened_full_period(state) || self.liveness.is_reached(self.now, state, row.node)
+            }
+        }
+    }
+}

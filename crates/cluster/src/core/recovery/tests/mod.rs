@@ -1,0 +1,4 @@
+//! Tests of recovery.
+
+pub(crate) mod restore;
+mod stale;

@@ -1,0 +1,247 @@
+//! `recovery accept-stale`, which makes a stale replica in-sync after all in-sync replicas are lost.
+
+use crate::core::commands::event::EventKind;
+use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::*;
+use crate::{AdminRefusal, AdminRequest, AdminResponse, Op};
+use errors::ErrorCode;
+use proto::MemberState::{self, InSync, Stale};
+use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
+use proto::{BranchId, ChunkIndex, NodeId, ProcessNumber, Span, VolumeId};
+use schema::v1;
+
+fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {
+    world.state.stale_plan(volume).expect("there is a plan")
+}
+
+fn accept_op(volume: VolumeId, fingerprint: u64) -> Op {
+    Op::StaleAccept { volume, fingerprint, reason: "fire".into() }
+}
+
+fn accept(world: &mut World, volume: VolumeId) {
+    let fingerprint = plan(world, volume).fingerprint;
+    assert_eq!(world.admin(accept_op(volume, fingerprint)), Ok(AdminResponse::Done));
+}
+
+fn members(world: &World, branch: BranchId, chunk: u32) -> Vec<(u32, MemberState)> {
+    world.config(branch, chunk).members.iter().map(|m| (m.location.node.0, m.state)).collect()
+}
+
+/// Lets a guest on node 4 drop the given (chunk, node) replicas in order, and detach.
+fn drop_replicas(world: &mut World, branch: BranchId, replicas: &[(u32, u32)]) {
+    let epoch = world.guest(branch, 4).epoch;
+    for &(chunk, node) in replicas {
+        world.set_member(branch, chunk, node, Stale);
+    }
+    world.detach(branch, epoch);
+}
+
+/// Creates a ready clone of generation `n` of `parent` on `nodes`.
+fn clone_on(
+    world: &mut World,
+    parent: BranchId,
+    n: u32,
+    name: &str,
+    nodes: [u32; 3],
+) -> (VolumeId, BranchId) {
+    let mut op = clone_op(parent, n, name, 16 * MIB);
+    let Op::CloneCreate { plan, .. } = &mut op else { unreachable!("it is a clone command") };
+    *plan = plan_on(nodes, 1);
+    world.admin(op).expect("the clone is created");
+    let (volume, branch) = world.lookup(name);
+    let epoch = world.epoch(branch);
+    world.node(created_op(branch, epoch, 1));
+    world.detach(branch, epoch);
+    (volume, branch)
+}
+
+fn is_superseded(response: &MetaResponse) -> bool {
+    matches!(response, MetaResponse::Refused(MetaRefusal::Superseded { .. }))
+}
+
+#[test]
+fn later_sessions_learn_that_a_replica_was_dropped_for_its_contents() {
+    let (mut world, _, branch) = World::with_volume(4, 32 * MIB);
+    drop_replicas(&mut world, branch, &[(1, 2)]);
+    let first = world.guest(branch, 4);
+    assert!(!first.has_outdated);
+    let change = to(&world.config(branch, 0), 0, ChangeCause::LostFlushed, drive_of(3), Stale);
+    world.propose(branch, first.epoch, vec![change]);
+    world.set_member(branch, 1, 2, InSync);
+    world.detach(branch, first.epoch);
+
+    let second = world.guest(branch, 4);
+    assert!(second.has_outdated);
+    world.set_member(branch, 0, 3, InSync);
+    world.detach(branch, second.epoch);
+    assert!(!world.guest(branch, 4).has_outdated);
+}
+
+#[test]
+fn most_recent_stale_replica_of_each_lost_chunk_is_accepted() {
+    let (mut world, volume, branch) = World::with_volume(4, 48 * MIB);
+    drop_replicas(&mut world, branch, &[(0, 2), (0, 3), (1, 3), (1, 2), (2, 3)]);
+    let guest = world.epoch(branch).0;
+    let nothing_lost = AdminRefusal::NothingLost { name: "v".into(), parent: None };
+    assert_eq!(world.admin(accept_op(volume, 1)), Err(nothing_lost));
+    world.down(1);
+    let shown = plan(&world, volume);
+    let ranges: Vec<_> =
+        shown.ranges.iter().map(|r| (r.first, r.chunks, &*r.node_name, r.lost_nodes.join(""))).collect();
+    assert_eq!(ranges, [(0, 1, "node-3", "node-1".to_owned()), (1, 1, "node-2", "node-1".to_owned())]);
+    let since_ms = shown.ranges[0].stale_since_ms;
+    assert!(since_ms.is_some() && since_ms < shown.ranges[1].stale_since_ms);
+    accept(&mut world, volume);
+    assert_eq!(members(&world, branch, 0), [(2, Stale), (3, InSync)]);
+    assert_eq!(members(&world, branch, 1), [(2, InSync), (3, Stale)]);
+    assert_eq!(members(&world, branch, 2), [(1, InSync), (2, InSync), (3, Stale)], "this chunk is not lost");
+    assert_eq!(world.state.garbage_count(drive_of(1)), 2, "the lost replicas are erased if they return");
+    let event = world.state.events().values().last().expect("there are events").kind.clone();
+    let name = "v".into();
+    let reason = "fire".into();
+    assert_eq!(event, EventKind::StaleAccepted { name, chunks: 2, since_ms, snapshots: 0, reason });
+    assert!(is_superseded(&world.resume(branch, 4, guest)), "a guest that was away is fenced");
+    world.guest(branch, 4);
+}
+
+#[test]
+fn two_copy_volume_continues_on_its_stale_copy_and_the_dead_node_can_be_removed() {
+    let mut world = World::with_nodes(2);
+    let (volume, branch) = world.volume("v", 32 * MIB, &[1, 2]);
+    let guest = world.guest(branch, 1).epoch;
+    (0..2).for_each(|chunk| drop(world.set_member(branch, chunk, 2, Stale)));
+    world.down(1);
+    assert_eq!(world.refusal_code(Op::NodeRemove { node: NodeId(1) }), ErrorCode::HOLDS_REPLICAS);
+    accept(&mut world, volume);
+    assert_eq!(members(&world, branch, 1), [(2, InSync)]);
+    assert!(is_superseded(&world.resume(branch, 1, guest.0)));
+    assert_eq!(world.admin(Op::NodeRemove { node: NodeId(1) }), Ok(AdminResponse::Done));
+}
+
+#[test]
+fn replica_that_was_never_complete_is_not_accepted() {
+    let (mut world, volume, branch) = World::with_volume(4, 16 * MIB);
+    world.guest(branch, 4);
+    world.set_member(branch, 0, 3, Stale);
+    assert!(world.place(branch, 0, 4, None));
+    (1..=3).for_each(|node| world.down(node));
+    let refusal =
+        |stale_on| AdminRefusal::NoStaleReplica { name: "v".into(), chunk: ChunkIndex(0), stale_on };
+    assert_eq!(world.state.stale_plan(volume), Err(refusal(Some("node-3".into()))));
+    assert!(world.prune(branch, 0, 3));
+    assert_eq!(world.state.stale_plan(volume), Err(refusal(None)));
+}
+
+#[test]
+fn confirmation_does_not_cover_a_different_choice() {
+    let (mut world, volume, branch) = World::with_volume(4, 16 * MIB);
+    drop_replicas(&mut world, branch, &[(0, 3), (0, 2)]);
+    world.down(1);
+    let confirmed = plan(&world, volume).fingerprint;
+    world.down(2);
+    assert_eq!(world.admin(accept_op(volume, confirmed)), err_changed("v"));
+    accept(&mut world, volume);
+    assert_eq!(members(&world, branch, 0), [(3, InSync)], "the newer stale replica is given up too");
+}
+
+#[test]
+fn later_snapshots_and_their_clones_are_marked_and_fenced() {
+    let (mut world, volume, branch) = World::with_volume(6, 16 * MIB);
+    world.snapshot(volume, "before").expect("sealed");
+    drop_replicas(&mut world, branch, &[(0, 3)]);
+    world.snapshot(volume, "after").expect("sealed");
+    let (_, intact) = clone_on(&mut world, branch, 1, "intact", [4, 5, 6]);
+    let (clone, changed) = clone_on(&mut world, branch, 2, "changed", [4, 5, 6]);
+    world.snapshot(clone, "own").expect("sealed");
+    let guests = [intact, changed].map(|branch| world.guest(branch, 4).epoch.0);
+    (1..=2).for_each(|node| world.down(node));
+
+    let points_to_parent = AdminRefusal::NothingLost { name: "changed".into(), parent: Some("v".into()) };
+    assert_eq!(world.state.stale_plan(clone), Err(points_to_parent));
+    let shown = plan(&world, volume);
+    assert_eq!(shown.ranges[0].first_incomplete_snapshot.as_deref(), Some("after"));
+    assert_eq!([shown.snapshots, shown.volumes], [["v@after", "changed@own"], ["v", "changed"]]);
+    accept(&mut world, volume);
+    assert_eq!(world.snapshot_names(volume), ["before", "after.incomplete"]);
+    assert_eq!(world.snapshot_names(clone), ["own.incomplete"]);
+    let kept_id: Vec<bool> = world.state.snapshots_of(volume).map(|(_, snapshot)| snapshot.id == 7).collect();
+    assert_eq!(kept_id, [true, false]);
+    let list = world.state.retention_list(branch, drive_of(3)).expect("the branch exists");
+    assert!(list.incomplete.is_empty() && world.pending_lists().contains(&(drive_of(3), branch)));
+    assert!(is_attached(&world.resume(intact, 4, guests[0])));
+    assert!(is_superseded(&world.resume(changed, 4, guests[1])));
+}
+
+#[test]
+fn replica_that_missed_a_flatten_lacks_data_in_all_snapshots() {
+    let (mut world, parent, parent_branch) = World::with_volume(6, 16 * MIB);
+    world.snapshot(parent, "base").expect("sealed");
+    let (volume, branch) = clone_on(&mut world, parent_branch, 1, "c", [3, 5, 6]);
+    world.snapshot(volume, "early").expect("sealed");
+    drop_replicas(&mut world, branch, &[(0, 3)]);
+    let Ok(AdminResponse::JobStarted { job }) = world.admin(Op::Flatten { volume, branch }) else {
+        panic!("refused")
+    };
+    let epoch = world.attached(branch, 4, SessionKind::Guest).epoch;
+    world.node(Op::DetachParent { branch, epoch, job });
+    (5..=6).for_each(|node| world.down(node));
+    let shown = plan(&world, volume);
+    assert!(shown.ranges[0].missed_flatten);
+    assert_eq!(shown.snapshots, ["c@early"]);
+}
+
+#[test]
+fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
+    let (mut fleet, branch) = Fleet::with_guest(3, 16);
+    fleet.resync_stalled = true;
+    let config = fleet.state.configuration(branch, ChunkIndex(0));
+    let epoch = fleet.state.branches()[&branch].epoch;
+    let drop = to(&config.expect("created"), 0, ChangeCause::Timeout, fleet::drive(3), Stale);
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Propose { branch, epoch, changes: vec![drop] });
+    let ask = |fleet: &mut Fleet| fleet.admin(AdminRequest::VolumeStalePlan { name: "v".into() });
+    let code = |fleet: &mut Fleet| ask(fleet).err().map(|refusal| refusal.code());
+    fleet.kill(1);
+    fleet.kill(2);
+    assert_eq!(code(&mut fleet), Some(ErrorCode::NO_REPLICA_LOST), "the nodes are not marked down yet");
+    fleet.run(Span::secs(4));
+    let health = fleet.status().checks.into_iter().find(|check| check.code == "VOLUME_UNAVAILABLE");
+    assert!(health.is_some_and(|check| check.action.contains("accept-stale")));
+    assert!(fleet.show("v").faults.iter().any(|fault| fault.action.contains("accept-stale v")));
+
+    let node = NodeId(3);
+    let process = ProcessNumber(1);
+    let drives = vec![];
+    let heartbeat = MetaRequest::Heartbeat {
+        node,
+        process,
+        drives,
+        reachable: vec![NodeId(2)],
+        sessions: vec![],
+        stalls: vec![],
+        state_dir: None,
+        rebuild_cost: None,
+        flush_latencies: Vec::new(),
+    };
+    fleet.send(node, Purpose::Other, heartbeat);
+    assert_eq!(
+        code(&mut fleet),
+        Some(ErrorCode::REPLICA_MAY_BE_REACHABLE),
+        "node 3 reaches node 2 over the data network"
+    );
+    fleet.run(Span::secs(1));
+    fleet.change_leader();
+    assert_eq!(
+        code(&mut fleet),
+        Some(ErrorCode::REPLICA_MAY_BE_REACHABLE),
+        "the new leader has not listened yet"
+    );
+    fleet.run(Span::secs(3));
+    let Ok(AdminResponse::StalePlan(plan)) = ask(&mut fleet) else { panic!("{:?}", ask(&mut fleet)) };
+    let request = AdminRequest::VolumeAcceptStale {
+        name: "v".into(),
+        fingerprint: plan.fingerprint,
+        reason: "r".into(),
+    };
+    assert_eq!(fleet.admin(request), Ok(AdminResponse::Done));
+    assert_eq!(fleet.show("v").state(), v1::VolumeState::Degraded);
+}

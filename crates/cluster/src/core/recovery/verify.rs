@@ -1,0 +1,220 @@
+//! Comparisons of replicas: those that follow an unclean mount, and `blockctl volume verify`.
+//!
+//! Sessions perform both. For the first kind, the leader ensures that a detached volume gets a session
+//! (`docs/internals/consistency.md#lost-flushed-writes`). For the second, it relays between the client, which
+//! polls, and the session's node, and commits the result so that a mismatch stays a health error.
+
+use crate::core::calls::ids::ProposalKey;
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::command::Op;
+use crate::service::Service;
+use crate::state::MetaState;
+use errors::health_codes;
+use proto::control::{DriveStatus, WatchUpdate};
+use proto::text::count as counted;
+use proto::verify::VerifyStatus;
+use proto::{BranchId, Configuration, DriveId, Member, NodeId, RequestId, Span, Time};
+use schema::refusal::AdminRefusal;
+use schema::v1::{self, Health, HealthCheck};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A running verification starts again elsewhere if its node has not reported for this long.
+const REPORT_TIMEOUT: Span = Span::secs(5);
+/// A result is kept for this long.
+const RESULT_LIFETIME: Span = Span::secs(60);
+
+#[derive(Debug)]
+struct Report {
+    node: NodeId,
+    at: Time,
+    status: VerifyStatus,
+}
+
+/// The latest report of each verification.
+#[derive(Debug, Default)]
+pub(crate) struct Verifications {
+    reports: BTreeMap<RequestId, Report>,
+}
+
+impl Verifications {
+    fn expire(&mut self, now: Time) {
+        let lifetime =
+            |report: &Report| if report.status.finished { RESULT_LIFETIME } else { REPORT_TIMEOUT };
+        self.reports.retain(|_, report| now.since(report.at) < lifetime(report));
+    }
+}
+
+impl Service {
+    /// Starts the verification `request`, or returns its state. Without a session, asks the planner for one
+    /// and returns no state, so that the client asks again.
+    pub(crate) fn verify(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        request: RequestId,
+        repair: bool,
+    ) -> Result<AdminResponse, AdminRefusal> {
+        self.verifications.expire(self.now);
+        let row = &state.branches()[&branch];
+        let report = self.verifications.reports.get(&request);
+        let session = row.session.filter(|s| !state.node_down(s.node) && row.pending_placement().is_none());
+        let node = report.map(|report| report.node).or(session.map(|session| session.node));
+        let mut status = report.map(|report| report.status.clone());
+        match (&mut status, node) {
+            (Some(status), _) if status.finished => status.finished = self.commit_result(state, status),
+            (_, Some(node)) => self.push(node, WatchUpdate::Verify { branch, request, repair }),
+            (_, None) if state.is_frozen(branch) => {
+                return Err(AdminRefusal::NotReady { name: state.branch_name(branch) });
+            }
+            (_, None) => self.planner.want_session(branch, self.now),
+        }
+        Ok(AdminResponse::Verification(status.map(|status| describe(state, status)).unwrap_or_default()))
+    }
+
+    /// Handles a node's report of a verification.
+    pub(crate) fn verification_reported(
+        &mut self,
+        state: &MetaState,
+        node: NodeId,
+        request: RequestId,
+        status: VerifyStatus,
+    ) {
+        self.verifications.expire(self.now);
+        // Reports can overtake each other.
+        if self.verifications.reports.get(&request).is_some_and(|report| report.status.finished) {
+            return;
+        }
+        if status.finished {
+            self.planner.release_session(status.branch);
+            self.commit_result(state, &status);
+        }
+        self.verifications.reports.insert(request, Report { node, at: self.now, status });
+    }
+
+    /// Proposes to record the drives that differ. Returns true if nothing is left to record.
+    fn commit_result(&mut self, state: &MetaState, status: &VerifyStatus) -> bool {
+        let branch = status.branch;
+        let mut drives = status.differing_drives();
+        let Some(row) = state.branches().get(&branch) else { return true };
+        if status.error.is_some() {
+            // A verification that ended early does not disprove earlier findings.
+            drives =
+                drives.iter().chain(&row.differing).copied().collect::<BTreeSet<_>>().into_iter().collect();
+        }
+        let recorded = drives == row.differing;
+        if !recorded {
+            self.propose_internal(ProposalKey::Branch(branch), Op::Verified { branch, differing: drives });
+        }
+        recorded
+    }
+
+    /// Returns the drives that recent heartbeats report as serving.
+    pub(crate) fn serving_drives(&self, state: &MetaState) -> impl Iterator<Item = &DriveStatus> {
+        let period = state.settings().node_dead();
+        let heartbeats = self.liveness.heartbeats.values().filter(move |h| self.now.since(h.at) < period);
+        heartbeats.flat_map(|heartbeat| &heartbeat.drives).filter(|drive| drive.serving && !drive.failed)
+    }
+
+    /// Queues for planning the branches that a heartbeat reports as uncompared.
+    pub(crate) fn note_uncompared(&mut self, drives: &[DriveStatus]) {
+        for drive in drives.iter().filter(|drive| !drive.uncompared.is_empty()) {
+            self.planner.enqueue(&drive.uncompared, self.now);
+        }
+    }
+
+    /// Returns whether a session could now finish comparing the branch's replicas on some drive.
+    ///
+    /// A session drops the replicas that are absent. It must not start while only one is up, as when nodes
+    /// boot one after another, because that one would then overwrite the others without a comparison.
+    pub(crate) fn needs_comparison(&self, state: &MetaState, branch: BranchId) -> bool {
+        let is_marked = |drive: &&DriveStatus| {
+            drive.uncompared.binary_search(&branch).is_ok() && stores(state, drive.drive, branch)
+        };
+        let marked: Vec<DriveId> = self.serving_drives(state).filter(is_marked).map(|d| d.drive).collect();
+        if marked.is_empty() {
+            return false;
+        }
+        let layouts = || state.index().layouts.examples(branch);
+        let copies = usize::from(state.branches()[&branch].class.copies);
+        let in_doubt: BTreeMap<DriveId, bool> = self
+            .serving_drives(state)
+            .map(|d| (d.drive, d.in_doubt.binary_search(&branch).is_ok()))
+            .collect();
+        let can_open = |config: &Configuration| {
+            let doubt = |member: &Member| in_doubt.get(&member.location.drive).copied();
+            let sound = config.in_sync().filter(|member| doubt(member) == Some(false)).count();
+            let may_drop = |member: &Member| sound > copies / 2 && state.drive_down(member.location.drive);
+            config.in_sync().all(|member| doubt(member).is_some() || may_drop(member))
+        };
+        // A drive with a stale replica is compared by the session that resyncs it.
+        let can_finish = |drive: &DriveId| {
+            layouts().all(|config| {
+                let has_peer = config.in_sync_count() > 1 || copies == 1;
+                config.member(*drive).is_none_or(|member| member.in_sync() && has_peer)
+            })
+        };
+        marked.iter().any(can_finish) && layouts().all(|config| can_open(&config))
+    }
+
+    /// Adds the health checks for replicas that differ, and for replicas that have not been compared yet.
+    pub(crate) fn comparison_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        for (_, row) in
+            state.branches().iter().filter(|(id, row)| !row.differing.is_empty() && state.is_live(**id))
+        {
+            let name = &state.volumes()[&row.volume].name;
+            let differing = &row.differing;
+            checks.extend(differing.iter().map(|&drive| HealthCheck {
+                health: Health::Err.into(),
+                code: health_codes::REPLICA_DIFFERS.into(),
+                text: format!(
+                    "Volume {name}: the replica on drive {drive} of node {} differs from the others",
+                    node_of(state, drive)
+                ),
+                since_ms: None,
+                action: format!("reads may return wrong data; run blockctl volume verify {name} --repair"),
+            }));
+        }
+        for DriveStatus { drive, uncompared, .. } in self.serving_drives(state) {
+            let branches = uncompared.iter().filter(|branch| stores(state, *drive, **branch)).count();
+            checks.extend((branches > 0).then(|| HealthCheck {
+                health: Health::Warn.into(),
+                code: health_codes::REPLICA_UNCOMPARED.into(),
+                text: format!(
+                    "Drive {drive} on node {} has replicas of {} not yet compared after an unclean shutdown",
+                    node_of(state, *drive),
+                    counted(branches, "volume")
+                ),
+                since_ms: None,
+                action: "they are compared automatically; start any nodes that are down".into(),
+            }));
+        }
+    }
+}
+
+/// Returns whether a configuration of the branch names the drive.
+pub(crate) fn stores(state: &MetaState, drive: DriveId, branch: BranchId) -> bool {
+    state.index().uses.get(&drive).is_some_and(|branches| branches.contains_key(&branch))
+}
+
+/// Returns the name of the drive's node.
+fn node_of(state: &MetaState, drive: DriveId) -> String {
+    state.drives().get(&drive).map_or_else(|| "(removed)".to_owned(), |row| state.node_name(row.node))
+}
+
+fn describe(state: &MetaState, status: VerifyStatus) -> v1::Verification {
+    let faulty = status.faulty.into_iter().map(|faulty| v1::FaultyDrive {
+        drive: state.whole_drive(faulty.drive).0,
+        node_name: node_of(state, faulty.drive),
+        differing_extents: faulty.differing_extents,
+        corrupt_extents: faulty.corrupt_extents,
+        first_offset: faulty.first_offset,
+    });
+    v1::Verification {
+        started: true,
+        finished: status.finished,
+        checked_bytes: status.verified_bytes,
+        total_bytes: status.total_bytes,
+        faulty: faulty.collect(),
+        error: status.error.unwrap_or_default(),
+    }
+}

@@ -1,0 +1,113 @@
+//! The test of whether data is in use, which every action that destroys data must pass.
+//!
+//! Sessions do not suffice for it: the reader of a snapshot has none, and an idle guest has none after its blockd has
+//! restarted. Each node therefore reports its clients. See `docs/decisions/0064-in-use.md`.
+
+use crate::core::tables::Key;
+use crate::state::MetaState;
+use proto::control::clients::{ClientReport, OpenView};
+use proto::{BranchId, Epoch, Generation, NodeId, VolumeId};
+use schema::refusal::{AdminRefusal, RecordRefusal};
+
+/// The part of a volume that an action takes away from its users.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Part {
+    /// The current contents, as in a rollback.
+    Contents,
+    /// One snapshot.
+    Snapshot((BranchId, Generation)),
+    /// The contents and all snapshots, as in a deletion.
+    Whole,
+}
+
+impl MetaState {
+    /// Refuses a part of a volume that a guest, a reader or an orchestrator's host is using.
+    pub fn check_unused(&self, volume: VolumeId, part: Part) -> Result<(), AdminRefusal> {
+        let Some(row) = self.any_volume(volume) else { return Ok(()) };
+        if !matches!(part, Part::Snapshot(_)) {
+            let branch = &self.branches[&row.branch];
+            if let Some(node) = branch.in_use_on(self.uptime_ms()) {
+                let name = row.name.clone();
+                let node_name = self.node_name(node);
+                return Err(AdminRefusal::InUse { name, node, node_name, epoch: branch.epoch });
+            }
+            self.check_unpublished(volume)?;
+        }
+        let Some((node, view)) = self.client_of(volume, part) else { return Ok(()) };
+        let node = self.node_name(node);
+        Err(AdminRefusal::Record(match view {
+            OpenView::Volume(..) => RecordRefusal::GuestExpected { name: row.name.clone(), node },
+            OpenView::Snapshot(branch, generation) => {
+                RecordRefusal::BeingRead { name: self.snapshot_name(branch, generation), node }
+            }
+        }))
+    }
+
+    /// Checks that a rollback or a shrink may change a volume's branch.
+    pub(crate) fn check_replaceable(&self, branch: BranchId) -> Result<(), AdminRefusal> {
+        self.check_unused(self.branches[&branch].volume, Part::Contents)
+    }
+
+    /// Returns a reported client that has the part open, with its node.
+    pub fn client_of(&self, volume: VolumeId, part: Part) -> Option<(NodeId, OpenView)> {
+        let guest = || self.reported_guest(self.volumes.get(&volume)?.branch);
+        let reader = |(branch, generation): (BranchId, Generation)| {
+            let view = OpenView::Snapshot(branch, generation);
+            let (node, _) = self.records.clients.iter().find(|(_, report)| report.views.contains(&view))?;
+            Some((*node, view))
+        };
+        match part {
+            Part::Contents => guest(),
+            Part::Snapshot(key) => reader(key),
+            Part::Whole => guest().or_else(|| self.snapshots_of(volume).find_map(|(key, _)| reader(key))),
+        }
+    }
+
+    /// Returns a reported guest of the branch, unless that guest could not resume anyway.
+    pub fn reported_guest(&self, branch: BranchId) -> Option<(NodeId, OpenView)> {
+        let row = self.branches.get(&branch)?;
+        row.guests.iter().flatten().find_map(|&(node, _)| {
+            let oldest = row.superseded(node, Some(Epoch(0))).map_or(Epoch(0), |(_, epoch)| epoch);
+            let current = OpenView::Volume(branch, oldest)..=OpenView::Volume(branch, Epoch(u32::MAX));
+            Some((node, *self.client_report(node)?.views.range(current).next()?))
+        })
+    }
+
+    /// Returns the node on which a guest has the branch attached, or is expected to attach it.
+    pub fn guest_node(&self, branch: BranchId) -> Option<NodeId> {
+        self.branches
+            .get(&branch)?
+            .in_use_on(self.uptime_ms())
+            .or_else(|| Some(self.reported_guest(branch)?.0))
+    }
+
+    /// Returns the node's latest report of its clients.
+    pub fn client_report(&self, node: NodeId) -> Option<&ClientReport> {
+        self.records.clients.get(&node)
+    }
+
+    pub(crate) fn apply_clients(&mut self, at: u64, node: NodeId, report: &ClientReport) -> bool {
+        let is_outdated = self.client_report(node).is_some_and(|known| known.sequence > report.sequence);
+        if is_outdated || !self.nodes.contains_key(&node) {
+            return false;
+        }
+        let old = self.records.clients.insert(node, report.clone()).map(|old| old.views).unwrap_or_default();
+        self.mark_dirty(Key::Clients(node));
+        for view in old.difference(&report.views) {
+            // Readers do not count, or a volume with daily backups would never age.
+            if let OpenView::Volume(branch, _) = view
+                && let Some(volume) = self.branches.get(branch).map(|row| row.volume)
+            {
+                self.note_activity(volume, false);
+            }
+            // A backup may have been all that kept a retired volume out of the trash.
+            if let OpenView::Snapshot(branch, generation) = *view
+                && let Some(volume) = self.snapshots.get(&(branch, generation)).map(|row| row.volume)
+                && !self.is_paused()
+            {
+                self.finish_retirement(at, volume);
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,730 @@
+//! Commands from sessions: attach, detach, membership changes, and reports of created records and bad blocks.
+//!
+//! Every attach allocates a higher epoch, and only the session with the current epoch can change a chunk. A
+//! session may change the states of existing members, within the rules of `is_allowed_transition`, but only
+//! metad adds members. The response to a proposal always contains the current configurations, so the session
+//! learns the outcome even of a rejected or duplicate proposal.
+//!
+//! See `docs/internals/consistency.md#membership`.
+
+use crate::core::branches::chunks::Cursor;
+use crate::core::branches::rows::{Phase, Session};
+use crate::core::commands::answer::Response;
+use crate::core::commands::command::{Op, Replacement};
+use crate::core::tables::Key;
+use crate::core::tables::changelog::Change;
+use crate::features::volumes::commands::uncreated;
+use crate::features::volumes::shrink::NO_NODE;
+use crate::state::MetaState;
+use proto::bugs::Bug;
+use proto::control::{
+    Attached, ChangeCause, ChunkChange, Corruption, MetaRefusal, MetaResponse, SessionKind, SessionSettings,
+    VolumeRef,
+};
+use proto::{
+    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, ProcessNumber,
+    ReplicaLocation,
+};
+use schema::event::EventKind;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// The fields of `Op::Attach`.
+struct AttachRequest<'a> {
+    volume: &'a VolumeRef,
+    node: NodeId,
+    process: ProcessNumber,
+    kind: SessionKind,
+    force: bool,
+    holder_unreachable: bool,
+    after: Option<Epoch>,
+}
+
+fn refused(r: MetaRefusal) -> MetaResponse {
+    MetaResponse::Refused(r)
+}
+
+impl MetaState {
+    pub(crate) fn dispatch_session(&mut self, at: u64, op: &Op) -> Response {
+        Response::Node(match op {
+            Op::Attach { volume, node, process, kind, force, holder_unreachable, after } => self
+                .apply_attach(
+                    at,
+                    &AttachRequest {
+                        volume,
+                        node: *node,
+                        process: *process,
+                        kind: *kind,
+                        force: *force,
+                        holder_unreachable: *holder_unreachable,
+                        after: *after,
+                    },
+                ),
+            Op::Detach { branch, epoch, clean } => self.apply_detach(at, *branch, *epoch, *clean),
+            Op::HandOver { branch, epoch, to } => self.apply_hand_over(at, *branch, *epoch, *to),
+            Op::Release { branch, epoch } => {
+                return Response::Internal(self.apply_release(at, *branch, *epoch));
+            }
+            Op::Propose { branch, epoch, changes } => self.apply_propose(at, *branch, *epoch, changes),
+            Op::Created { branch, epoch, placement, chunks, failed, replacements } => {
+                let Some(row) = self.branches.get(branch) else {
+                    return Response::Node(refused(MetaRefusal::NoSuchVolume));
+                };
+                if row.epoch != *epoch || row.session.is_none() {
+                    return Response::Node(refused(MetaRefusal::OldEpoch { epoch: row.epoch }));
+                }
+                if row.pending_placement() == Some(*placement) {
+                    self.apply_created(at, *branch, chunks.clone(), failed, replacements);
+                }
+                MetaResponse::Created {
+                    configurations: self.chunks[branch].range(chunks.clone()).collect(),
+                    placement: self.branches[branch].pending_placement(),
+                }
+            }
+            Op::UnflushedLost { branch, epoch } => self.apply_unflushed_lost(*branch, *epoch),
+            Op::LossAcceptanceExpired { branch, epoch } => {
+                return Response::Internal(self.apply_loss_acceptance_expired(*branch, *epoch));
+            }
+            _ => unreachable!("the caller matched the variant"),
+        })
+    }
+
+    /// Returns the branch that a volume reference denotes.
+    pub fn resolve(&self, volume: &VolumeRef) -> Option<BranchId> {
+        match volume {
+            VolumeRef::Name(name) => {
+                self.volume_named(name).map(|(_, v)| v.branch).or_else(|| self.resolve_ticket(name))
+            }
+            VolumeRef::Branch(b) => self.branches.contains_key(b).then_some(*b),
+        }
+    }
+
+    /// Returns the refusal for a reference that does not resolve. After a restore, the branch may exist on
+    /// drives without being known yet.
+    pub fn unresolved(&self, volume: &VolumeRef) -> MetaRefusal {
+        match volume {
+            VolumeRef::Branch(b) if self.is_withheld(*b) => MetaRefusal::Frozen,
+            _ => MetaRefusal::NoSuchVolume,
+        }
+    }
+
+    fn apply_attach(&mut self, at: u64, request: &AttachRequest<'_>) -> MetaResponse {
+        let Some(branch) = self.resolve(request.volume) else {
+            return refused(self.unresolved(request.volume));
+        };
+        if self.is_frozen(branch) {
+            return refused(MetaRefusal::Frozen);
+        }
+        // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
+        if request.kind == SessionKind::Guest && !self.is_live(branch) {
+            return refused(MetaRefusal::NoSuchVolume);
+        }
+        let Some(node) = self.nodes.get(&request.node) else { return refused(MetaRefusal::UnknownNode) };
+        let row = &self.branches[&branch];
+        let current = row.epoch;
+        if request.process < node.process {
+            return refused(MetaRefusal::OldEpoch { epoch: current });
+        }
+        let is_migratable = self.publication(row.volume).is_some_and(|own| own.migration.is_some());
+        if !is_migratable && let Some((node, epoch)) = row.superseded(request.node, request.after) {
+            return refused(MetaRefusal::Superseded { epoch, node });
+        }
+        if let Some(job) = self.shrinking(branch).filter(|_| request.kind == SessionKind::Guest) {
+            return refused(MetaRefusal::Shrinking { job });
+        }
+        match request.kind {
+            SessionKind::Guest if row.phase == Phase::Creating => return refused(MetaRefusal::NotReady),
+            SessionKind::Maintenance if row.assigned != Some(request.node) => {
+                return refused(MetaRefusal::OldEpoch { epoch: current });
+            }
+            _ => {}
+        }
+        let has_ticket = match self.check_ticket(branch, request) {
+            Ok(has_ticket) => has_ticket,
+            Err(refusal) => return refused(refusal),
+        };
+        if is_migratable && request.kind == SessionKind::Guest {
+            return self.attach_migratable(at, branch, request);
+        }
+        // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
+        // attachment.
+        let permitted = has_ticket || (request.after.is_none() && self.may_take_over(branch, request.node));
+        let forced =
+            request.force || (permitted && (!has_ticket || row.in_use_on(self.uptime_ms()).is_some()));
+        if let Some(held) =
+            self.blocking_holder(branch, request).filter(|_| !forced || request.kind != SessionKind::Guest)
+        {
+            return self.admit_remote_attachment(branch, request.node).unwrap_or_else(|| refused(held));
+        }
+        if !forced
+            && !has_ticket
+            && let Some(refusal) = self.expected_elsewhere(branch, request)
+        {
+            return refused(refusal);
+        }
+        if has_ticket && row.guest().is_some() {
+            // A node moves the exports of a session to its direct successor. Skipping an epoch breaks them instead.
+            self.end_session(branch);
+        }
+        self.grant_session(at, branch, request, permitted, forced)
+    }
+
+    /// Admits a guest by its ticket alone. Epochs cannot tell the two devices of a migration apart.
+    fn attach_migratable(&mut self, at: u64, branch: BranchId, request: &AttachRequest<'_>) -> MetaResponse {
+        let row = &self.branches[&branch];
+        let export = match request.volume {
+            VolumeRef::Name(export) if self.resolve_ticket(export).is_some() => export,
+            _ => return refused(MetaRefusal::Superseded { epoch: row.epoch, node: NO_NODE }),
+        };
+        let forced = row.guest().is_some_and(|session| session.node != request.node);
+        self.admit_target(at, branch, export, request.node, request.force)
+            .unwrap_or_else(|| self.grant_session(at, branch, request, true, forced))
+    }
+
+    /// Returns whether a new guest has presented the ticket of a published or held volume, and refuses one that has not.
+    fn check_ticket(&self, branch: BranchId, request: &AttachRequest<'_>) -> Result<bool, MetaRefusal> {
+        let row = &self.branches[&branch];
+        let is_new_guest = request.kind == SessionKind::Guest && request.after.is_none();
+        if !is_new_guest {
+            return Ok(false);
+        }
+        if matches!(request.volume, VolumeRef::Name(name) if self.resolve_ticket(name).is_some()) {
+            return Ok(true);
+        }
+        if let Some(hold) = self.hold(row.volume) {
+            return Err(MetaRefusal::Held { reason: hold.reason.clone() });
+        }
+        let Some(host) = self.excluding_host(row.volume) else { return Ok(false) };
+        let name = format!("{host}, to which it is published");
+        Err(MetaRefusal::AttachedElsewhere {
+            node: NO_NODE,
+            name,
+            epoch: row.epoch,
+            live: true,
+            in_use_ms_ago: None,
+        })
+    }
+
+    /// Opens the session for an attach that has passed all checks. `permitted` means that it is a takeover.
+    fn grant_session(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        request: &AttachRequest<'_>,
+        permitted: bool,
+        forced: bool,
+    ) -> MetaResponse {
+        let Some(epoch) = self.next_epoch(branch) else { return refused(MetaRefusal::Exhausted) };
+        let displaced = self.branches[&branch].session;
+        let clean = self.branches[&branch].clean;
+        let row = self.branches.get_mut(&branch).expect("resolved above");
+        if let Some(seal) = &mut row.sealing {
+            // The new session may rewrite this generation while reconciling, so the group must wait for it
+            // again.
+            seal.drained = false;
+        }
+        if request.kind == SessionKind::Guest {
+            if permitted {
+                // No earlier guest may resume, not even one on this node.
+                row.note_guest(NO_NODE, epoch);
+            }
+            row.note_guest(request.node, epoch);
+            if permitted || request.after.is_none_or(|known| known < row.handover_chain_start) {
+                row.handover_chain_start = epoch;
+            }
+            row.migration = None;
+            row.reserved_for = None;
+        }
+        let session =
+            Session { node: request.node, process: request.process, kind: request.kind, since_ms: at };
+        self.open_session(at, branch, epoch, session, forced);
+        if request.kind == SessionKind::Guest {
+            self.set_assigned(branch, None);
+        }
+        if self.discards(branch) {
+            self.invalidate_earlier_guests(branch);
+        }
+        self.learn_process(request.node, request.process);
+        if let Some(old) = displaced.filter(|s| s.node != request.node) {
+            self.record_change(Change::Fenced(old.node, branch, epoch));
+        }
+        MetaResponse::Attached(Box::new(self.attached(branch, clean).expect("resolved above")))
+    }
+
+    /// Advances the branch to `epoch` and records the session that holds it.
+    pub(crate) fn open_session(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        session: Session,
+        forced: bool,
+    ) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        row.epoch = epoch;
+        row.clean = false;
+        self.set_session(branch, Some(session));
+        let name = self.branch_name(branch);
+        self.log_event(
+            at,
+            EventKind::Attached {
+                name,
+                node: self.node_name(session.node),
+                epoch,
+                kind: session.kind,
+                forced,
+            },
+        );
+    }
+
+    /// Returns a refusal if a guest's session or a handover reservation blocks this attach.
+    ///
+    /// A session does not block if it is dead. That is the case if its node runs a newer process, or if its
+    /// node is marked down and no other node reaches it over the data network.
+    fn blocking_holder(&self, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
+        let row = &self.branches[&branch];
+        let held = |node, live| MetaRefusal::AttachedElsewhere {
+            node,
+            name: self.node_name(node),
+            epoch: row.epoch,
+            live,
+            in_use_ms_ago: None,
+        };
+        if row.guest().is_none() {
+            // During a live migration, the volume is reserved for the handover target.
+            let target = row
+                .in_use_on(self.uptime_ms())
+                .filter(|n| *n != request.node && request.kind == SessionKind::Guest);
+            return target.map(|node| held(node, !self.node_down(node)));
+        }
+        let holder =
+            row.guest().filter(|s| s.node != request.node || request.kind == SessionKind::Maintenance)?;
+        let down = self.node_down(holder.node);
+        let restarted = self.nodes.get(&holder.node).is_none_or(|n| n.process > holder.process);
+        let dead = restarted || (down && request.holder_unreachable);
+        (!dead).then(|| held(holder.node, !down))
+    }
+
+    /// Refuses a new guest that would fence one that has yet to reconnect. Like a session, that guest loses the volume
+    /// only if its node is down and unreachable.
+    fn expected_elsewhere(&self, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
+        let row = &self.branches[&branch];
+        let (node, _) = self.reported_guest(branch)?;
+        let is_new = request.kind == SessionKind::Guest && request.after.is_none();
+        let is_local = node == request.node || row.guests[0].is_some_and(|(last, _)| last == request.node);
+        let live = !self.node_down(node);
+        let name = self.node_name(node);
+        let refusal =
+            MetaRefusal::AttachedElsewhere { node, name, epoch: row.epoch, live, in_use_ms_ago: None };
+        (is_new && !is_local && (live || !request.holder_unreachable)).then_some(refusal)
+    }
+
+    /// Keeps a guest from resuming even if its session has detached cleanly, which leaves the epoch unchanged.
+    pub(crate) fn supersede_current_epoch(&mut self, branch: BranchId) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        row.note_guest(NO_NODE, row.epoch.next().unwrap_or(row.epoch));
+        self.mark_dirty(Key::Branch(branch));
+    }
+
+    /// Records a newer process number of the node.
+    fn learn_process(&mut self, node: NodeId, process: ProcessNumber) {
+        let row = self.nodes.get_mut(&node).expect("checked by the caller");
+        if process > row.process {
+            row.process = process;
+            row.changes += 1;
+            self.mark_dirty(Key::Node(node));
+        }
+    }
+
+    /// Returns everything that a session needs to open the branch.
+    pub fn attached(&self, branch: BranchId, clean: bool) -> Option<Attached> {
+        let row = self.branches.get(&branch)?;
+        Some(Attached {
+            volume: row.volume,
+            // Replica records store this name, so it must be the plain volume name, within the length limit.
+            name: self.any_volume(row.volume).map_or_else(|| branch.to_string(), |v| v.name.clone()),
+            in_trash: self.trash.contains_key(&row.volume),
+            branch,
+            epoch: row.epoch,
+            kind: row.session.map_or(SessionKind::Guest, |s| s.kind),
+            geometry: row.geometry,
+            views: self.views(branch)?,
+
+            origin: row.parent.map(|l| (l.branch, l.generation)),
+            job: self.job_order(branch),
+            settings: row.session_settings(),
+            pages: self.chunks.get(&branch)?.encoded(),
+            placement: row.pending_placement(),
+            clean,
+            loss_accepted: row.loss_accepted,
+            has_outdated: row.has_outdated,
+            down: self.drives_down(),
+            keys: self.keys_to_read(branch),
+        })
+    }
+
+    pub(crate) fn apply_detach(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        clean: bool,
+    ) -> MetaResponse {
+        let Some(row) = self.branches.get_mut(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        if row.epoch != epoch && !Bug::DetachOldEpoch.fires() {
+            return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
+        }
+        if row.session.is_none() {
+            return MetaResponse::Ok;
+        }
+        row.clean = clean;
+        self.set_session(branch, None);
+        if clean {
+            // Only a clean detach consumes an accepted loss. A session that gave up while waiting did not use
+            // it.
+            self.set_loss_accepted(branch, false);
+            self.on_clean_close(at, branch);
+        }
+        let name = self.branch_name(branch);
+        self.log_event(at, EventKind::Detached { name, epoch, clean });
+        MetaResponse::Ok
+    }
+
+    /// Records that unflushed writes may be lost. Earlier guests get errors if they try to resume, because
+    /// data that they believe written may be gone.
+    fn apply_unflushed_lost(&mut self, branch: BranchId, epoch: Epoch) -> MetaResponse {
+        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        if row.epoch != epoch || row.session.is_none() {
+            return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
+        }
+        self.invalidate_earlier_guests(branch);
+        self.set_loss_accepted(branch, false);
+        MetaResponse::Ok
+    }
+
+    /// Withdraws an accepted loss once the session is serving. The session may not have needed it, or may
+    /// have opened before it was accepted.
+    fn apply_loss_acceptance_expired(&mut self, branch: BranchId, epoch: Epoch) -> bool {
+        let current = self.branches.get(&branch).is_some_and(|row| row.epoch == epoch);
+        if current {
+            self.set_loss_accepted(branch, false);
+        }
+        current
+    }
+
+    /// Ends a session that has disappeared. If it is alive after all, the new epoch fences it.
+    pub(crate) fn apply_release(&mut self, at: u64, branch: BranchId, epoch: Epoch) -> bool {
+        let current = self.branches.get(&branch).is_some_and(|b| b.epoch == epoch && b.session.is_some());
+        if !current {
+            return false;
+        }
+        self.end_session(branch);
+        let name = self.branch_name(branch);
+        self.log_event(at, EventKind::Released { name, epoch });
+        true
+    }
+
+    /// Returns the current configurations of those of the given chunks that exist.
+    pub fn current_configurations(
+        &self,
+        branch: BranchId,
+        chunks: impl IntoIterator<Item = ChunkIndex>,
+    ) -> MetaResponse {
+        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        let mut cursor = Cursor::default();
+        let chunks = chunks.into_iter().filter_map(|c| Some((c, cursor.get(self, branch, c)?))).collect();
+        let epoch = row.epoch;
+        let loss_accepted = row.loss_accepted;
+        let settings = row.session_settings();
+        MetaResponse::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted, settings }
+    }
+
+    /// Applies each acceptable change independently, provided that the session is current.
+    fn apply_propose(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        changes: &[ChunkChange],
+    ) -> MetaResponse {
+        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        let copies = row.class.copies;
+        let current = row.epoch == epoch && row.session.is_some();
+        let mut decided: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+        let mut tally = Tally::default();
+        if current || Bug::ApplyOldEpoch.fires() {
+            let mut cursor = Cursor::default();
+            for change in changes {
+                let Some(old) = cursor.get(self, branch, change.chunk) else { continue };
+                if decided.contains_key(&change.chunk) || !self.is_acceptable(&old, change, copies) {
+                    continue;
+                }
+                tally.note(&old, change);
+                let members = change.members.iter().copied().collect();
+                decided.insert(change.chunk, Configuration { number: old.number.next(), members });
+            }
+        }
+        self.set_chunks(at, branch, &decided);
+        self.note_outdated(branch, &tally);
+        self.log_tally(at, branch, tally);
+        self.current_configurations(branch, changes.iter().map(|c| c.chunk))
+    }
+
+    /// Returns whether a change is based on the current configuration, the drives that it requires to be down
+    /// are down, and its transitions are allowed.
+    fn is_acceptable(&self, old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
+        let numbered = old.number > ConfigNumber(0)
+            && (change.from == old.number
+                || (change.from < old.number && Bug::ApplyOldConfiguration.fires()));
+        let proven = change.only_if_down.iter().all(|d| self.drive_down(*d));
+        numbered && proven && is_allowed_transition(old, change, copies)
+    }
+
+    /// Remembers that a replica was dropped for its contents, because another session may have to resync it.
+    fn note_outdated(&mut self, branch: BranchId, tally: &Tally) {
+        let is_found = tally.stale.keys().any(|(_, cause)| cause.0 == ChangeCause::LostFlushed);
+        let is_healed = !tally.in_sync.is_empty() && self.chunks[&branch].unhealthy() == 0;
+        let row = self.branches.get_mut(&branch).expect("the caller has looked it up");
+        let has_outdated = is_found || (row.has_outdated && !is_healed);
+        if std::mem::replace(&mut row.has_outdated, has_outdated) != has_outdated {
+            self.mark_dirty(Key::Branch(branch));
+        }
+    }
+
+    fn log_tally(&mut self, at: u64, branch: BranchId, tally: Tally) {
+        let name = self.branch_name(branch);
+        for ((drive, cause), chunks) in tally.stale {
+            self.log_stale(at, branch, drive, chunks, cause.0);
+        }
+        for (drive, chunks) in tally.in_sync {
+            self.log_event(at, EventKind::InSync { branch, name: name.clone(), drive, chunks });
+        }
+    }
+
+    /// Handles the current session's report that it has created the records of `reported` on all drives except
+    /// `failed`.
+    fn apply_created(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        mut reported: Range<u32>,
+        failed: &[DriveId],
+        replacements: &[Replacement],
+    ) {
+        let settings = self.branches[&branch].session_settings();
+        let chunks = &self.chunks[&branch];
+        let mut remaining = chunks.uncreated();
+        if Bug::CommitUnreportedChunks.fires_if(|| reported.end < chunks.count()) {
+            reported.end = chunks.count();
+        }
+        let uncreated = Vec::from_iter(chunks.range(reported).filter(|(_, c)| c.number == ConfigNumber(0)));
+        let replacements: BTreeMap<ChunkIndex, &Replacement> =
+            replacements.iter().map(|r| (r.chunk, r)).collect();
+        let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+        let mut relocated = 0;
+        for (chunk, config) in uncreated {
+            let created =
+                self.config_after_creation(&config, settings, failed, replacements.get(&chunk).copied());
+            remaining -= u32::from(created.number > ConfigNumber(0));
+            relocated += u32::from(created.number == ConfigNumber(0) && created != config);
+            if created != config {
+                new.insert(chunk, created);
+            }
+        }
+        if new.is_empty() && remaining > 0 {
+            // The report is a duplicate, or too few drives are usable.
+            return;
+        }
+        let row = self.branches.get_mut(&branch).expect("looked up above");
+        if remaining == 0 {
+            row.phase = Phase::Ready;
+        } else if relocated > 0 {
+            row.placement += 1;
+        }
+        self.mark_dirty(Key::Branch(branch));
+        self.set_chunks(at, branch, &new);
+        let name = self.branch_name(branch);
+        if relocated > 0 {
+            self.log_event(
+                at,
+                EventKind::PlacementRetried { name, failed: failed.to_vec(), chunks: relocated },
+            );
+        } else if remaining == 0 {
+            self.log_event(at, EventKind::VolumeReady { name });
+        }
+    }
+
+    /// Returns the configuration of a chunk after its records were flushed on all drives except the failed
+    /// ones.
+    ///
+    /// 1. If none of its drives failed, the chunk is created.
+    /// 2. Otherwise, if there is a valid replacement, the chunk moves there and its records must be created
+    ///    again.
+    /// 3. Otherwise, if `min_in_sync` replicas remain, the chunk is created with the failed replicas stale.
+    /// 4. Otherwise the chunk is unchanged.
+    fn config_after_creation(
+        &mut self,
+        config: &Configuration,
+        settings: SessionSettings,
+        failed: &[DriveId],
+        replacement: Option<&Replacement>,
+    ) -> Configuration {
+        let is_failed = |p: &ReplicaLocation| failed.contains(&p.drive);
+        let lost = config.members.iter().filter(|m| is_failed(&m.location)).count();
+        if lost == 0 {
+            return Configuration { number: ConfigNumber(1), members: config.members.clone() };
+        }
+        if let Some(drives) = replacement.map(|r| &r.drives)
+            && self.is_valid_group(drives, settings.copies, failed)
+        {
+            let kept = |d: &DriveId| config.member(*d).map(|m| m.location);
+            let places: Vec<ReplicaLocation> =
+                drives.iter().map(|d| kept(d).unwrap_or_else(|| self.new_location(*d))).collect();
+            return uncreated(places);
+        }
+        if config.members.len() - lost >= usize::from(settings.min_in_sync) {
+            let mut created = Configuration { number: ConfigNumber(1), members: config.members.clone() };
+            for m in created.members.iter_mut().filter(|m| is_failed(&m.location)) {
+                m.state = MemberState::Stale;
+            }
+            return created;
+        }
+        config.clone()
+    }
+
+    fn is_valid_group(&self, drives: &[DriveId], copies: u8, failed: &[DriveId]) -> bool {
+        let nodes: BTreeSet<NodeId> =
+            drives.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
+        drives.len() == usize::from(copies)
+            && nodes.len() == drives.len()
+            && drives
+                .iter()
+                .all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.rolled_back))
+    }
+
+    /// Records a session's report of bad blocks in the event log.
+    pub(crate) fn apply_corruption_report(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        report: Corruption,
+    ) -> MetaResponse {
+        // Reports about a branch that has been deleted since are dropped.
+        if self.branches.contains_key(&branch) {
+            let name = self.branch_name(branch);
+            let event = match report {
+                Corruption::Drive { drive, found, repaired } => {
+                    EventKind::BadBlocks { name, drive, found, repaired }
+                }
+                Corruption::Unrecoverable { blocks, first_offset: first } => {
+                    EventKind::BlocksLost { name, blocks, first }
+                }
+            };
+            self.log_event(at, event);
+        }
+        MetaResponse::Ok
+    }
+
+    /// Records the result of a verification. Returns false if the branch has been deleted.
+    pub(crate) fn apply_verified(&mut self, at: u64, branch: BranchId, differing: &[DriveId]) -> bool {
+        let Some(row) = self.branches.get_mut(&branch) else { return false };
+        let known = std::mem::replace(&mut row.differing, differing.to_vec());
+        self.mark_dirty(Key::Branch(branch));
+        for &drive in differing.iter().filter(|drive| !known.contains(drive)) {
+            self.log_event(at, EventKind::ReplicaDiffers { name: self.branch_name(branch), drive });
+        }
+        true
+    }
+
+    /// Returns the branches that have a session on the node.
+    pub fn sessions_on(&self, node: NodeId) -> Vec<BranchId> {
+        self.index.sessions.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
+    }
+    /// Returns the branches for which the node is assigned to run a maintenance session.
+    pub fn assigned_to(&self, node: NodeId) -> Vec<BranchId> {
+        self.index.assigned.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
+    }
+}
+
+/// Returns whether a session may make this change to a chunk's members.
+///
+/// | from \ to | `InSync` | `Stale` | `Leaving` | removed |
+/// | --- | --- | --- | --- | --- |
+/// | `InSync` | yes | yes | no | no |
+/// | `Stale` | as a promotion | yes | no | if `copies` others stay in-sync |
+/// | `Leaving` | no | yes | yes | if `copies` others stay in-sync |
+///
+/// The change must not add a member, and must leave at least one member in-sync.
+pub(crate) fn is_allowed_transition(old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
+    let distinct: BTreeSet<DriveId> = change.members.iter().map(|m| m.location.drive).collect();
+    let known = |p: &ReplicaLocation| old.members.iter().any(|m| m.location == *p);
+    if distinct.len() != change.members.len()
+        || !change.members.iter().all(|m| known(&m.location))
+        || !change.members.iter().any(|m| m.in_sync())
+    {
+        return false;
+    }
+    let staying = change.members.iter().filter(|m| m.state == MemberState::InSync).count();
+    let promotion = matches!(change.cause, ChangeCause::Promoted(_));
+    old.members.iter().all(|from| {
+        let to = change.members.iter().find(|m| m.location == from.location).map(|m| m.state);
+        match (from.state, to) {
+            (MemberState::InSync, Some(MemberState::InSync | MemberState::Stale))
+            | (MemberState::Stale, Some(MemberState::Stale))
+            | (MemberState::Leaving, Some(MemberState::Leaving | MemberState::Stale)) => true,
+            (MemberState::Stale, Some(MemberState::InSync)) => promotion,
+            (MemberState::Stale | MemberState::Leaving, None) => staying >= usize::from(copies),
+            (MemberState::InSync, Some(MemberState::Leaving) | None)
+            | (MemberState::Stale, Some(MemberState::Leaving))
+            | (MemberState::Leaving, Some(MemberState::InSync)) => false,
+        }
+    })
+}
+
+/// Gives `ChangeCause` an ordering, so that it can be a map key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Cause(ChangeCause);
+impl Cause {
+    fn rank(self) -> (u8, u64) {
+        match self.0 {
+            ChangeCause::Disconnected => (0, 0),
+            ChangeCause::Timeout => (1, 0),
+            ChangeCause::Reported => (2, 0),
+            ChangeCause::InDoubt => (3, 0),
+            ChangeCause::LostFlushed => (3, 1),
+            ChangeCause::TooSlow => (4, 0),
+            ChangeCause::Promoted(n) => (5, n),
+            ChangeCause::Removed => (6, 0),
+            ChangeCause::Withdrawn => (7, 0),
+        }
+    }
+}
+impl PartialOrd for Cause {
+    fn partial_cmp(&self, o: &Cause) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(o))
+    }
+}
+impl Ord for Cause {
+    fn cmp(&self, o: &Cause) -> std::cmp::Ordering {
+        self.rank().cmp(&o.rank())
+    }
+}
+
+/// Counts the effects of a proposal, so that the event log gets one entry per drive rather than per chunk.
+#[derive(Default)]
+struct Tally {
+    stale: BTreeMap<(DriveId, Cause), u32>,
+    in_sync: BTreeMap<DriveId, u32>,
+}
+impl Tally {
+    fn note(&mut self, old: &Configuration, change: &ChunkChange) {
+        for m in &change.members {
+            let was = old.members.iter().any(|o| o.location == m.location && o.in_sync());
+            if was && !m.in_sync() {
+                *self.stale.entry((m.location.drive, Cause(change.cause))).or_default() += 1;
+            } else if !was && m.in_sync() {
+                *self.in_sync.entry(m.location.drive).or_default() += 1;
+            }
+        }
+    }
+}

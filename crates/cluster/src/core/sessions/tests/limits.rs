@@ -1,0 +1,46 @@
+//! The delivery of the volumes' limits to the nodes.
+
+use crate::features::projects::{CatalogRequest, Config, Owner, property};
+use crate::testing::fleet::Fleet;
+use crate::{AdminRequest, ClassChange};
+use proto::qos::{Limits, LimitsUpdate};
+
+fn set_iops(fleet: &mut Fleet, name: &str, value: &str) {
+    let properties = property::parse(Owner::Volume, [("iops", value)]).expect("the value is valid");
+    let change = ClassChange::default();
+    let config = Config { properties, ..Config::default() };
+    let request = CatalogRequest::Configure { name: name.into(), change, config };
+    fleet.admin_delayed(AdminRequest::Catalog(request)).expect("the volume exists");
+}
+
+/// Asserts that node 2 has received exactly one update since the previous call, with these IOPS by volume.
+#[track_caller]
+fn assert_received(fleet: &mut Fleet, complete: bool, iops: &[(&str, u64)]) {
+    let entry = |&(name, iops): &(&str, u64)| {
+        (fleet.state.volume_named(name).expect("the volume exists").0, Limits { iops, ..Limits::default() })
+    };
+    let expected = LimitsUpdate { complete, volumes: iops.iter().map(entry).collect() };
+    assert_eq!(std::mem::take(&mut fleet.node_mut(2).limits), [expected]);
+}
+
+#[test]
+fn nodes_get_the_whole_table_once_and_then_only_the_differences() {
+    let mut fleet = Fleet::new(3);
+    for name in ["a", "b", "unlimited"] {
+        fleet.ready(name, 8);
+    }
+    assert_received(&mut fleet, true, &[]);
+
+    set_iops(&mut fleet, "a", "300");
+    assert_received(&mut fleet, false, &[("a", 300)]);
+    set_iops(&mut fleet, "b", "500");
+    assert_received(&mut fleet, false, &[("b", 500)]);
+    set_iops(&mut fleet, "a", "none");
+    assert_received(&mut fleet, false, &[("a", 0)]);
+    fleet.change_leader();
+    assert_received(&mut fleet, true, &[("b", 500)]);
+    fleet.kill(2);
+    set_iops(&mut fleet, "b", "none");
+    fleet.start(2);
+    assert_received(&mut fleet, true, &[]);
+}

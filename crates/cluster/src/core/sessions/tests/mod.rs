@@ -1,0 +1,6 @@
+//! Tests of sessions.
+
+mod in_use;
+mod limits;
+mod migration;
+mod sessions;

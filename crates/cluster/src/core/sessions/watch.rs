@@ -1,0 +1,490 @@
+//! Pushes state changes to nodes over their watch streams.
+//!
+//! Updates cover who may connect, the node table, drives that are down, settings, limits, session assignments,
+//! fenced sessions, changes to a session's branch, replicas to erase, and retention lists. They are derived from the
+//! state's change log. A node that opens its stream first receives the full state.
+//!
+//! Safety never depends on the delivery of an update; a lost update only causes a delay. Deletions and
+//! retention lists are repeated until they are acknowledged.
+
+use crate::core::branches::chunks::is_healthy;
+use crate::core::branches::rows::Node;
+use crate::core::calls::ids::ProposalKey;
+use crate::core::commands::command::Op;
+use crate::core::sessions::limits::SentLimits;
+use crate::core::tables::changelog::Change;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::access::AccessList;
+use proto::control::{NodeSummary, WatchUpdate};
+use proto::{
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, LogIndex, NodeId, ProcessNumber,
+    RetentionList, Span, Time,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How long an acknowledgement of a retention list waits for others, with which it shares a command.
+const ACK_DELAY: Span = Span::millis(100);
+
+/// The open watch streams, and what has been sent on them.
+#[derive(Debug, Default)]
+pub(crate) struct Watch {
+    watchers: BTreeMap<NodeId, ProcessNumber>,
+    /// Watchers that have not received the full state yet.
+    needs_full_state: BTreeSet<NodeId>,
+    /// The log index up to which changes have been sent.
+    seen: LogIndex,
+    /// The node table as last sent.
+    nodes: Vec<NodeSummary>,
+    /// The access list as last sent.
+    access: AccessList,
+    limits: SentLimits,
+    /// The drives that are down, as last sent.
+    down: Vec<DriveId>,
+    /// The drives that have replicas to erase.
+    deletes: BTreeMap<DriveId, DeleteSchedule>,
+    lists: ListSchedule,
+    /// The acknowledgements of lists that are not proposed yet. If they are lost, the lists are sent again.
+    acks: BTreeMap<(DriveId, BranchId), CommitIndex>,
+    /// When `acks` are proposed. `None` while there are none.
+    acks_due: Option<Time>,
+}
+
+/// The send times of unacknowledged retention lists, indexed both by key and by time.
+#[derive(Debug, Default)]
+struct ListSchedule {
+    due: BTreeMap<(DriveId, BranchId), Time>,
+    queue: BTreeSet<(Time, DriveId, BranchId)>,
+    /// The earliest time to which a change can advance each list.
+    earliest: BTreeMap<(DriveId, BranchId), Time>,
+}
+impl ListSchedule {
+    fn set(&mut self, drive: DriveId, branch: BranchId, due: Time) {
+        if let Some(old) = self.due.insert((drive, branch), due) {
+            self.queue.remove(&(old, drive, branch));
+        }
+        self.queue.insert((due, drive, branch));
+    }
+    fn forget(&mut self, drive: DriveId, branch: BranchId) {
+        self.earliest.remove(&(drive, branch));
+        if let Some(old) = self.due.remove(&(drive, branch)) {
+            self.queue.remove(&(old, drive, branch));
+        }
+    }
+    /// Makes all lists of a drive due immediately.
+    fn make_due(&mut self, drive: DriveId) {
+        let range = (drive, BranchId(0))..=(drive, BranchId(u64::MAX));
+        let all: Vec<BranchId> = self.due.range(range).map(|((_, b), _)| *b).collect();
+        for branch in all {
+            self.set(drive, branch, Time::ZERO);
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct DeleteSchedule {
+    /// When the next delete request is sent.
+    due: Time,
+    /// The earliest time to which new garbage can advance `due`.
+    earliest: Time,
+}
+
+impl Watch {
+    pub(crate) fn open(&mut self, node: NodeId, process: ProcessNumber) {
+        self.watchers.insert(node, process);
+        self.needs_full_state.insert(node);
+    }
+    pub(crate) fn close(&mut self, node: NodeId) {
+        self.watchers.remove(&node);
+        self.needs_full_state.remove(&node);
+    }
+    pub(crate) fn is_watched(&self, node: NodeId) -> bool {
+        self.watchers.contains_key(&node)
+    }
+    /// Returns the process that has the node's stream open.
+    pub(crate) fn watcher(&self, node: NodeId) -> Option<ProcessNumber> {
+        self.watchers.get(&node).copied()
+    }
+    /// Notes that a drive has stored the retention list with this index.
+    pub(crate) fn list_stored(&mut self, now: Time, drive: DriveId, branch: BranchId, index: CommitIndex) {
+        self.acks.insert((drive, branch), index);
+        self.acks_due.get_or_insert(now + ACK_DELAY);
+    }
+    /// Starts over with the full state, after a leader change or when the change log has overflowed.
+    pub(crate) fn reset(&mut self, state: &MetaState) {
+        self.needs_full_state = self.watchers.keys().copied().collect();
+        self.seen = state.applied();
+        self.nodes = summaries(state);
+        self.down = state.drives_down();
+        self.access = state.access_list();
+        self.limits.refresh(state);
+        self.deletes = state.garbage_drives().into_iter().map(|d| (d, DeleteSchedule::default())).collect();
+        self.lists = ListSchedule::default();
+        for (drive, branch, _) in state.pending_retention_lists() {
+            self.lists.set(drive, branch, Time::ZERO);
+        }
+    }
+    pub(crate) fn next_wake(&self) -> Time {
+        let list = self.lists.queue.first().map(|(due, ..)| *due);
+        self.deletes.values().map(|t| t.due).chain(list).chain(self.acks_due).min().unwrap_or(Time::NEVER)
+    }
+}
+
+fn summaries(state: &MetaState) -> Vec<NodeSummary> {
+    let summary = |(id, n): (&NodeId, &Node)| NodeSummary {
+        node: *id,
+        name: n.name.clone(),
+        address: n.address.clone(),
+        up: n.down.is_none(),
+    };
+    state.nodes().iter().map(summary).collect()
+}
+
+/// The maximum number of replicas in one delete request.
+const DELETE_BATCH: usize = 4096;
+
+/// The minimum interval between delete requests for one drive.
+const DELETE_PACE: Span = Span::secs(1);
+
+/// The delay before an unacknowledged delete request is repeated.
+const DELETE_RETRY: Span = Span::secs(10);
+
+/// The maximum number of retention lists in one update.
+const LIST_BATCH: usize = 64;
+
+/// A step builds no further retention list once its lists name this many ranges of views and incomplete replicas.
+const LIST_ENTRIES_PER_STEP: usize = 4096;
+
+/// The next list for a drive and branch waits this long for each 1,024 incomplete replicas in the previous one. Each
+/// batch of promotions changes the list, so a resync would otherwise cost the square of the volume's size.
+const LIST_PACE: Span = Span::millis(50);
+
+/// The maximum number of acknowledgements of retention lists in one command.
+const ACK_BATCH: usize = 2048;
+
+/// The delay before an unacknowledged retention list is sent again.
+const LIST_RETRY: Span = Span::secs(10);
+
+/// The maximum number of chunks in one update.
+const CHUNKS_BATCH: usize = 4096;
+
+/// Change log entries, merged so that each update is sent once.
+#[derive(Default)]
+struct ChangeSet {
+    nodes: bool,
+    settings: bool,
+    limits: bool,
+    assigned: BTreeSet<NodeId>,
+    opened: Vec<(BranchId, Epoch)>,
+    chunks: BTreeMap<BranchId, BTreeSet<ChunkIndex>>,
+    resized: BTreeSet<BranchId>,
+    fenced: Vec<(NodeId, BranchId, Epoch)>,
+    garbage: BTreeSet<DriveId>,
+    views: BTreeSet<BranchId>,
+    lists: BTreeSet<(DriveId, BranchId)>,
+    jobs: BTreeSet<BranchId>,
+}
+
+impl Service {
+    pub(crate) fn maintain_watch(&mut self, state: &MetaState) {
+        if self.watch.seen < state.applied() {
+            self.send_access(state);
+            match gather(state, self.watch.seen) {
+                Some(changed) => self.send_changes(state, &changed),
+                None => self.watch.reset(state),
+            }
+            self.watch.seen = state.applied();
+        }
+        for node in std::mem::take(&mut self.watch.needs_full_state) {
+            self.send_full_state(state, node);
+        }
+        self.send_deletes(state);
+        self.send_retention_lists(state);
+        self.propose_list_acks();
+    }
+
+    fn propose_list_acks(&mut self) {
+        if self.watch.acks_due.is_none_or(|due| self.now < due) {
+            return;
+        }
+        if !self.is_in_flight(ProposalKey::ListsAcked) {
+            let acks = std::iter::from_fn(|| self.watch.acks.pop_first()).take(ACK_BATCH);
+            let lists = acks.map(|((drive, branch), index)| (drive, branch, index)).collect();
+            self.propose_internal(ProposalKey::ListsAcked, Op::RetentionListsAcked { lists });
+        }
+        self.watch.acks_due = (!self.watch.acks.is_empty()).then_some(self.now + ACK_DELAY);
+    }
+
+    fn send_changes(&mut self, state: &MetaState, changed: &ChangeSet) {
+        if changed.nodes {
+            self.send_nodes(state);
+        }
+        if changed.settings {
+            for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
+                self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
+                self.send_level(state, node);
+            }
+        }
+        if changed.limits
+            && let Some(update) = self.watch.limits.refresh(state)
+        {
+            let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
+            watchers.into_iter().for_each(|node| self.notify(node, update.clone()));
+        }
+        // Send opened sessions before assignments. A node that sees an assignment without a session requests
+        // a new one.
+        for (branch, epoch) in &changed.opened {
+            self.send_opened(state, *branch, *epoch);
+        }
+        for node in &changed.assigned {
+            self.notify(*node, WatchUpdate::Assigned(state.assigned_to(*node)));
+        }
+        for (node, branch, epoch) in &changed.fenced {
+            self.notify(*node, WatchUpdate::Fenced { branch: *branch, epoch: *epoch });
+        }
+        for (branch, chunks) in &changed.chunks {
+            let chunks: Vec<ChunkIndex> = chunks.iter().copied().collect();
+            self.send_chunks(state, *branch, &chunks);
+        }
+        for branch in &changed.resized {
+            self.send_size(state, *branch);
+        }
+        for drive in &changed.garbage {
+            let schedule = self.watch.deletes.entry(*drive).or_default();
+            schedule.due = schedule.earliest;
+        }
+        for branch in &changed.views {
+            self.send_views(state, *branch);
+        }
+        for branch in &changed.jobs {
+            self.send_job(state, *branch);
+        }
+        if changed.settings {
+            let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
+            watchers.into_iter().for_each(|w| self.send_drive_settings(state, w));
+        }
+        for (drive, branch) in &changed.lists {
+            let earliest = self.watch.lists.earliest.get(&(*drive, *branch)).copied();
+            self.watch.lists.set(*drive, *branch, earliest.unwrap_or(Time::ZERO));
+        }
+    }
+
+    /// Delivers the session that was opened when its branch was created. It is sent only once; if it is lost,
+    /// the node attaches by itself.
+    fn send_opened(&mut self, state: &MetaState, branch: BranchId, epoch: Epoch) {
+        let row = state.branches().get(&branch).filter(|row| row.epoch == epoch);
+        let Some(session) = row.and_then(|row| row.session) else { return };
+        // Only the process that owns the session may receive it. A node without the node table attaches later
+        // instead.
+        let watching = self.watch.watchers.get(&session.node) == Some(&session.process)
+            && !self.watch.needs_full_state.contains(&session.node);
+        if let Some(attached) = state.attached(branch, true).filter(|_| watching) {
+            self.notify(session.node, WatchUpdate::SessionCreated(Box::new(attached)));
+        }
+    }
+
+    fn send_level(&mut self, state: &MetaState, node: NodeId) {
+        if let Some(level) = state.header().level {
+            self.notify(node, WatchUpdate::FeatureLevel(level));
+        }
+    }
+
+    /// Sends the branch's geometry and pending placement to its session.
+    pub(crate) fn send_size(&mut self, state: &MetaState, branch: BranchId) {
+        let Some(row) = state.branches().get(&branch) else { return };
+        if let Some(session) = row.session {
+            let geometry = row.geometry;
+            let placement = row.pending_placement();
+            let index = state.list_index();
+            self.notify(session.node, WatchUpdate::Resized { branch, index, geometry, placement });
+        }
+    }
+
+    /// Sends the branch's running job, or the absence of one, to its session.
+    pub(crate) fn send_job(&mut self, state: &MetaState, branch: BranchId) {
+        if let Some(session) = state.branches().get(&branch).and_then(|b| b.session) {
+            let index = state.list_index();
+            let job = state.job_order(branch);
+            self.notify(session.node, WatchUpdate::Job { branch, index, job });
+        }
+    }
+
+    /// Sends the branch's generations to its session.
+    pub(crate) fn send_views(&mut self, state: &MetaState, branch: BranchId) {
+        let session = state.branches().get(&branch).and_then(|b| b.session);
+        if let (Some(session), Some(views)) = (session, state.views(branch)) {
+            self.notify(session.node, WatchUpdate::Views { branch, views });
+        }
+    }
+
+    /// Sends the retention lists that are due, batched by drive. Lists for a node that is not watching wait
+    /// until it opens its stream.
+    fn send_retention_lists(&mut self, state: &MetaState) {
+        let mut lists: BTreeMap<DriveId, Vec<RetentionList>> = BTreeMap::new();
+        let mut named = 0;
+        while let Some((due, drive, branch)) = self.watch.lists.queue.first().copied() {
+            // The lists that are left stay due, and follow in the next step.
+            if due > self.now || named >= LIST_ENTRIES_PER_STEP {
+                break;
+            }
+            let node = state.drives().get(&drive).map(|d| d.node);
+            let Some(node) = node.filter(|_| state.pending_lists().contains_key(&(drive, branch))) else {
+                self.watch.lists.forget(drive, branch);
+                continue;
+            };
+            // After a restore, the list depends on the drive's inventory, which reveals its leftover
+            // replicas.
+            let watched = self.watch.watchers.contains_key(&node);
+            if watched && state.awaits_inventory(drive) {
+                self.watch.lists.set(drive, branch, self.now + LIST_RETRY);
+                continue;
+            }
+            self.watch.lists.set(drive, branch, if watched { self.now + LIST_RETRY } else { Time::NEVER });
+            if watched && let Some(list) = state.retention_list(branch, drive) {
+                let pause = Span(LIST_PACE.0 * (list.incomplete.len() / 1024) as u64);
+                self.watch.lists.earliest.insert((drive, branch), self.now + pause);
+                named += list.retained.ranges().len() + list.incomplete.len();
+                lists.entry(drive).or_default().push(list);
+            }
+        }
+        for (drive, lists) in lists {
+            let node = state.drives()[&drive].node;
+            for batch in lists.chunks(LIST_BATCH) {
+                self.notify(node, WatchUpdate::Retention { drive, lists: batch.to_vec() });
+            }
+        }
+    }
+
+    /// Sends the access list if it has changed. It is compared, and not derived from the change log, because many
+    /// operations affect it and none may be missed.
+    fn send_access(&mut self, state: &MetaState) {
+        let access = state.access_list();
+        if access != self.watch.access {
+            for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
+                self.notify(node, WatchUpdate::Access(access.clone()));
+            }
+            self.watch.access = access;
+        }
+    }
+
+    fn send_nodes(&mut self, state: &MetaState) {
+        let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
+        let nodes = summaries(state);
+        let down = state.drives_down();
+        if nodes != self.watch.nodes {
+            self.watch.nodes.clone_from(&nodes);
+            for w in &watchers {
+                self.notify(*w, WatchUpdate::Nodes(nodes.clone()));
+            }
+        }
+        if down != self.watch.down {
+            self.watch.down.clone_from(&down);
+            for w in &watchers {
+                self.notify(*w, WatchUpdate::Down(down.clone()));
+            }
+        }
+    }
+
+    fn send_full_state(&mut self, state: &MetaState, node: NodeId) {
+        // The node must accept its peers before it dials them.
+        self.notify(node, WatchUpdate::Access(state.access_list()));
+        // The limits must be in force before the node can reach any replica.
+        self.notify(node, self.watch.limits.complete());
+        self.notify(node, WatchUpdate::Nodes(summaries(state)));
+        self.notify(node, WatchUpdate::Down(state.drives_down()));
+        self.send_level(state, node);
+        self.notify(node, WatchUpdate::Assigned(state.assigned_to(node)));
+        self.send_drive_settings(state, node);
+        for branch in state.sessions_on(node) {
+            let chunks = degraded_chunks(state, branch);
+            self.send_chunks(state, branch, &chunks);
+            if state.branches()[&branch].generation > Generation::FIRST {
+                self.send_views(state, branch);
+            }
+            if state.running_job(branch).is_some() {
+                self.send_job(state, branch);
+            }
+        }
+        self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
+        for (drive, row) in state.drives() {
+            if row.node == node {
+                self.watch.lists.make_due(*drive);
+            }
+            if row.node == node
+                && let Some(schedule) = self.watch.deletes.get_mut(drive)
+            {
+                schedule.due = Time::ZERO;
+            }
+        }
+    }
+
+    fn send_drive_settings(&mut self, state: &MetaState, node: NodeId) {
+        let period = Span::millis(state.settings().scrub_ms);
+        self.notify(node, WatchUpdate::Scrub { period });
+        self.notify(node, WatchUpdate::MapLimit { bytes: state.settings().block_map });
+    }
+
+    pub(crate) fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {
+        let Some(session) = state.branches().get(&branch).and_then(|b| b.session) else { return };
+        for batch in chunks.chunks(CHUNKS_BATCH) {
+            self.notify(session.node, WatchUpdate::ChunksChanged { branch, chunks: batch.to_vec() });
+        }
+    }
+
+    fn send_deletes(&mut self, state: &MetaState) {
+        let due: Vec<DriveId> =
+            self.watch.deletes.iter().filter(|(_, t)| t.due <= self.now).map(|(d, _)| *d).collect();
+        for drive in due {
+            let replicas = state.garbage(drive, DELETE_BATCH);
+            let Some(row) = state.drives().get(&drive).filter(|_| !replicas.is_empty()) else {
+                self.watch.deletes.remove(&drive);
+                continue;
+            };
+            let now = self.now;
+            let schedule = DeleteSchedule { due: now + DELETE_RETRY, earliest: now + DELETE_PACE };
+            self.watch.deletes.insert(drive, schedule);
+            self.notify(row.node, WatchUpdate::Delete { drive, replicas, index: state.applied() });
+        }
+    }
+
+    /// Sends an update to a node if its watch stream is open.
+    pub(crate) fn notify(&mut self, node: NodeId, update: WatchUpdate) {
+        if self.watch.watchers.contains_key(&node) {
+            self.push(node, update);
+        }
+    }
+}
+
+/// Returns the chunks that are created but unhealthy, without decoding each of them.
+fn degraded_chunks(state: &MetaState, branch: BranchId) -> Vec<ChunkIndex> {
+    let Some(chunks) = state.chunks(branch).filter(|chunks| chunks.unhealthy() > 0) else {
+        return Vec::new();
+    };
+    let copies = state.branches()[&branch].class.copies;
+    let degraded =
+        chunks.indexed_runs().filter(|(_, run)| run.first.number.0 > 0 && !is_healthy(&run.first, copies));
+    degraded.flat_map(|(first, run)| first..first + run.chunks).map(ChunkIndex).collect()
+}
+
+/// Merges the changes after index `seen`. Returns `None` if the change log no longer has all of them.
+fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
+    let mut set = ChangeSet::default();
+    for record_change in state.changes_after(seen)? {
+        match record_change {
+            Change::Nodes => set.nodes = true,
+            Change::Assigned(node) => drop(set.assigned.insert(*node)),
+            Change::Opened(branch, epoch) => set.opened.push((*branch, *epoch)),
+            Change::Chunks(branch, chunks) => set.chunks.entry(*branch).or_default().extend(chunks),
+            Change::Resized(branch) => drop(set.resized.insert(*branch)),
+            Change::Fenced(node, branch, epoch) => set.fenced.push((*node, *branch, *epoch)),
+            Change::Garbage(drive) => drop(set.garbage.insert(*drive)),
+            Change::Views(branch) => drop(set.views.insert(*branch)),
+            Change::RetentionList(drive, branch) => drop(set.lists.insert((*drive, *branch))),
+            Change::Job(branch) => drop(set.jobs.insert(*branch)),
+            Change::Settings => set.settings = true,
+            Change::Limits => set.limits = true,
+            Change::Branch(_) | Change::Policies => {}
+        }
+    }
+    Some(set)
+}

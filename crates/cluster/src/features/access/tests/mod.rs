@@ -1,0 +1,3 @@
+//! Tests of access to the cluster.
+
+mod commands;

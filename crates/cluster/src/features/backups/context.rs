@@ -1,0 +1,199 @@
+//! The inputs of every decision about backups, and the checks that several calls share.
+
+use crate::core::calls::scope::Scope;
+use crate::features::backups::calls::Inputs;
+use crate::features::volumes::status::volume_line;
+use crate::service::Service;
+use crate::state::MetaState;
+use errors::{ErrorCode, Failure, exit};
+use proto::VolumeId;
+use schema::backups::{Catalog, CatalogEntry, Lineage, Records, RepositoryConfig, RepositoryStatus};
+use schema::refusal::AdminRefusal;
+use schema::roles::privileges::Privilege;
+use schema::tiers::plan::Inventory;
+use schema::v1;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+pub type Result<T> = std::result::Result<T, AdminRefusal>;
+
+pub struct Context<'a> {
+    pub service: &'a Service,
+    pub state: &'a MetaState,
+    pub records: &'a Records,
+    /// The cluster's clock in Unix milliseconds.
+    pub now_ms: u64,
+    pub inputs: Inputs,
+    /// `None` if the caller may do everything.
+    scope: Option<Scope<'a>>,
+    /// The volume that continues each lineage, by its hash.
+    owners: OnceCell<BTreeMap<String, VolumeId>>,
+}
+
+/// Returns the refusal of a malformed argument.
+pub fn invalid(message: impl Into<String>, fix: &str) -> AdminRefusal {
+    Failure::new(ErrorCode::USAGE, message).fix(fix).into()
+}
+
+/// Checks the name of a repository, a policy, a rule or a hook.
+pub fn check_name(name: &str) -> Result<()> {
+    let fix = "use at most 64 letters, digits, '-', '_' or '.', and do not begin with '-' or '.'";
+    if schema::backups::is_valid_name(name) {
+        Ok(())
+    } else {
+        Err(invalid(format!("{name:?} is not a valid name"), fix))
+    }
+}
+
+impl<'a> Context<'a> {
+    pub fn new(
+        service: &'a Service,
+        state: &'a MetaState,
+        scope: Option<Scope<'a>>,
+        inputs: Inputs,
+    ) -> Context<'a> {
+        Context {
+            service,
+            state,
+            records: state.backups(),
+            now_ms: service.stamp_ms(),
+            inputs,
+            scope,
+            owners: OnceCell::new(),
+        }
+    }
+
+    pub fn require(&self, privilege: Privilege) -> Result<()> {
+        self.scope.as_ref().map_or(Ok(()), |scope| scope.require(privilege))
+    }
+
+    /// Returns whether the caller is confined to a project.
+    pub fn is_confined(&self) -> bool {
+        self.scope.as_ref().is_some_and(Scope::is_confined)
+    }
+
+    /// Returns whether the caller may know of the volume with this name.
+    pub fn contains(&self, name: &str) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.contains(name))
+    }
+
+    /// Returns the current name of a backup's volume, if this cluster has that volume, perhaps in the trash. The name in
+    /// the backup proves nothing: another cluster or a deleted project may have had the same one.
+    pub fn origin(&self, backup: &CatalogEntry) -> Option<&str> {
+        let is_own =
+            u128::from_str_radix(&backup.cluster_id, 16) == Ok(self.state.header().cluster.as_ref()?.id.0);
+        Some(&self.state.any_volume(VolumeId(backup.volume_id)).filter(|_| is_own)?.name)
+    }
+
+    /// Returns whether the name in `status` no longer denotes the volume that was backed up.
+    pub fn is_misplaced(&self, status: &schema::backups::VolumeStatus) -> bool {
+        let current = self.state.volume_named(&status.volume).map(|(id, _)| id.0);
+        current.is_none()
+            || status.last.as_ref().is_some_and(|last| last.volume_id != 0 && Some(last.volume_id) != current)
+    }
+
+    /// Returns whether `name`, which is `VOLUME` or `VOLUME@SNAPSHOT`, denotes the backup by its volume's current name.
+    pub fn is_of(&self, backup: &CatalogEntry, name: &str) -> bool {
+        let (volume, snapshot) = name.split_once('@').unwrap_or((name, &backup.snapshot));
+        snapshot == backup.snapshot && self.owner(backup) == Some(volume)
+    }
+
+    /// Returns the current name of the volume outside the trash to which a backup belongs.
+    pub fn owner(&self, backup: &CatalogEntry) -> Option<&str> {
+        let entry =
+            |(id, lineage): (&str, &Lineage)| Some((Lineage::hash(&lineage.id), VolumeId(id.parse().ok()?)));
+        let owners = self.owners.get_or_init(|| self.records.named().filter_map(entry).collect());
+        let id = owners
+            .get(&backup.lineage)
+            .copied()
+            .or(self.origin(backup).and(Some(VolumeId(backup.volume_id))))?;
+        let name = &self.state.volumes().get(&id)?.name;
+        self.scope.as_ref().is_none_or(|scope| !scope.is_confined() || scope.contains(name)).then_some(name)
+    }
+
+    /// Describes a backup under the current name of its volume.
+    pub fn describe(&self, backup: &CatalogEntry, damaged: &[String]) -> v1::VolumeBackup {
+        let owner = self.owner(backup);
+        let predecessor =
+            owner.is_none() && backup.volume_id != 0 && self.state.volume_named(&backup.volume).is_some();
+        v1::VolumeBackup {
+            volume: owner.unwrap_or(&backup.volume).into(),
+            predecessor,
+            ..backup.to_api(damaged)
+        }
+    }
+
+    /// Returns whether the caller may know of a backup. For a project's member, its volume must have been in the project
+    /// then, and must be there now.
+    pub fn sees(&self, backup: &CatalogEntry) -> bool {
+        let Some(scope) = self.scope.as_ref().filter(|scope| scope.is_confined()) else { return true };
+        scope.contains(&backup.volume) && self.origin(backup).is_some_and(|name| scope.contains(name))
+    }
+
+    /// Returns the name of a repository that exists. Without a `name`, the cluster must have only one.
+    pub fn repository(&self, name: Option<&str>) -> Result<String> {
+        let names = Vec::from_iter(self.records.named::<RepositoryConfig>().map(|(name, _)| name));
+        let refusal = |message: &str| Failure::new(ErrorCode::UNKNOWN_REPOSITORY, message);
+        let failure = match (name, &names[..]) {
+            (Some(name), _) if names.contains(&name) => return Ok(name.into()),
+            (None, [name]) => return Ok((*name).into()),
+            (Some(name), _) => {
+                refusal(&format!("repository {name} does not exist")).fix("blockctl repository list")
+            }
+            (None, []) => refusal("the cluster has no backup repository")
+                .with_exit(exit::PRECONDITION)
+                .fix("blockctl repository add NAME URL"),
+            (None, _) => refusal("the cluster has several backup repositories")
+                .with_exit(exit::USAGE)
+                .fix(format!("add --repository with one of {}", names.join(", "))),
+        };
+        Err(failure.into())
+    }
+
+    pub fn catalogs(&self, repository: &str) -> impl Iterator<Item = &'a Catalog> {
+        self.records.values::<Catalog>().filter(move |catalog| catalog.repository == repository)
+    }
+
+    /// Returns the IDs of the repository's damaged backups.
+    pub fn damaged(&self, repository: &str) -> &'a [String] {
+        self.records.find::<RepositoryStatus>(repository).map_or(&[], |status| &status.damaged)
+    }
+
+    pub fn volume(&self, id: VolumeId) -> v1::VolumeSummary {
+        v1::VolumeSummary { used: self.inputs.used.get(&id).copied(), ..volume_line(self.state, id) }
+    }
+
+    /// Returns the volumes outside the trash, by name.
+    pub fn volumes(&self) -> Vec<v1::VolumeSummary> {
+        let mut volumes = Vec::from_iter(self.state.volumes().keys().map(|id| self.volume(*id)));
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        volumes
+    }
+
+    /// Divides volumes into their rewind groups, such as the disks of each guest. A volume without a group is alone in
+    /// its own. The groups are in the order of their first members.
+    ///
+    /// Each group needs one task, because a task takes its snapshots only when it leaves the queue.
+    pub fn by_guest(&self, volumes: &[String]) -> Vec<Vec<String>> {
+        let mut groups: Vec<Vec<String>> = Vec::new();
+        let mut positions = BTreeMap::new();
+        for name in volumes {
+            let group = self.state.volume_named(name).and_then(|(id, _)| self.state.rewind_group(id));
+            let position = *positions.entry(group.ok_or(name)).or_insert(groups.len());
+            match groups.get_mut(position) {
+                Some(members) => members.push(name.clone()),
+                None => groups.push(vec![name.clone()]),
+            }
+        }
+        groups
+    }
+
+    pub fn inventory(&self) -> Inventory {
+        Inventory { records: self.records.clone(), volumes: self.volumes(), timeline: self.state.timeline() }
+    }
+
+    /// Refuses a volume that must not lose its local data. A deletion has exactly the same conditions.
+    pub fn check_unneeded(&self, volume: VolumeId) -> Result<()> {
+        self.state.check_delete(self.now_ms, volume, None, true, false).map(drop)
+    }
+}

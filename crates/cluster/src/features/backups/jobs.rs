@@ -1,0 +1,255 @@
+//! The calls that start and cancel backups, restores, drills and the upkeep of repositories.
+
+use super::context::{Context, Result, check_name, invalid};
+use super::plan::Plan;
+use crate::core::calls::admin::SnapshotName;
+use crate::core::calls::lookup::{find_snapshot, find_volume};
+use crate::core::calls::scope::changes_readers;
+use crate::features::backups::records::RecordRefusal;
+use errors::{ErrorCode, Failure, exit};
+use proto::names::project_of;
+use proto::{JobId, VolumeId};
+use schedule::calendar::HOUR;
+use schema::backups::{
+    BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work,
+};
+use schema::properties::{Owner, Property};
+use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::roles::privileges::{CANCEL_CLUSTER_JOB, COPY_OUT, DIRECT_BACKUPS};
+use schema::v1::{self, EventKind};
+use std::collections::BTreeSet;
+
+/// The most backups and restores that the operators of one project can have queued or running.
+const PENDING_MAX: usize = 256;
+
+/// Starts the backups or the restore of a caller, unless an operator would fill the queue with them.
+fn start<'a>(cx: &'a Context, works: Vec<Work>) -> Result<Plan<'a>> {
+    fn project(work: &Work) -> Option<&str> {
+        let volume = match work {
+            Work::Backup(BackupWork { volumes, policy: None, .. }) => volumes.first()?,
+            Work::Restore(work) => &work.volume,
+            _ => return None,
+        };
+        Some(project_of(volume).unwrap_or_default())
+    }
+    let projects = BTreeSet::from_iter(works.iter().map(project));
+    let pending = cx.records.pending_tasks().filter(|task| projects.contains(&project(&task.work))).count();
+    if pending + works.len() > PENDING_MAX && cx.require(DIRECT_BACKUPS).is_err() {
+        return Err(invalid(
+            format!("a project can have at most {PENDING_MAX} unfinished backups and restores"),
+            "wait for some, or cancel them with blockctl job cancel",
+        ));
+    }
+    Ok(Plan::new(cx).start(works))
+}
+
+pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Result<Plan<'a>> {
+    let v1::StartBackupRequest { full, metadata, take_over, bwlimit, .. } = request;
+    if metadata || take_over || bwlimit.is_some() {
+        cx.require(DIRECT_BACKUPS)?;
+    }
+    let repository = cx.repository(request.repository.as_deref())?;
+    let names = BTreeSet::from_iter(request.volumes);
+    let backup = |volumes, snapshot| {
+        Work::Backup(BackupWork {
+            repository: repository.clone(),
+            volumes,
+            snapshot,
+            full,
+            take_over,
+            bwlimit,
+            ..BackupWork::default()
+        })
+    };
+    let mut works = Vec::new();
+    let mut volumes = Vec::new();
+    for name in &names {
+        if let Some((volume, snapshot)) = name.split_once('@') {
+            find_volume(cx.state, volume)?;
+            find_snapshot(cx.state, &SnapshotName { volume: volume.into(), snapshot: snapshot.into() })?;
+            works.push(backup(vec![volume.into()], Some(snapshot.to_owned())));
+        } else {
+            find_volume(cx.state, name)?;
+            volumes.push(name.clone());
+        }
+    }
+    works.extend(cx.by_guest(&volumes).into_iter().map(|members| backup(members, None)));
+    if request.group && names.len() > 1 {
+        if names.iter().any(|name| name.contains('@')) {
+            return Err(invalid(
+                "a backup of a group takes new snapshots",
+                "give only volumes, or do not ask for a group",
+            ));
+        }
+        works = vec![backup(Vec::from_iter(names), None)];
+    }
+    works.extend(metadata.then_some(Work::Metadata { repository, only_new_keys: false }));
+    if works.is_empty() {
+        return Err(invalid("there is nothing to back up", "name at least one volume"));
+    }
+    start(cx, works)
+}
+
+/// Returns the newest backup with this name among those that the caller sees.
+fn find_backup<'a>(cx: &'a Context, repository: &str, name: &str) -> Result<&'a CatalogEntry> {
+    let all = || cx.catalogs(repository).flat_map(|catalog| &catalog.backups);
+    let missing =
+        Failure::new(ErrorCode::BACKUP_NOT_FOUND, format!("repository {repository} lists no backup {name}"));
+    let fix = "see blockctl backup list; an administrator can also restore backups that it does not show";
+    let own =
+        all().filter(|entry| cx.is_of(entry, name) && cx.sees(entry)).max_by_key(|entry| entry.sequence);
+    let found = own
+        .or_else(|| all().filter(|entry| entry.is_named(name) && cx.sees(entry)).last())
+        .ok_or(missing.fix(fix))?;
+    // The first part of an ID is a hash of the volume's name. The catalog lacks the backups that cannot be read.
+    let may_be_newer = |id: &&String| {
+        id.split('-').next() == found.id.split('-').next() && all().all(|entry| entry.id != **id)
+    };
+    if let Some(id) = cx.damaged(repository).iter().find(may_be_newer).filter(|_| found.id != name) {
+        let failure = Failure::new(
+            ErrorCode::BACKUP_DAMAGED,
+            format!("backup {id} is damaged, and may be the newest of {name}"),
+        );
+        return Err(failure.fix("restore another backup by its ID").into());
+    }
+    Ok(found)
+}
+
+pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
+    let v1::StartRestoreRequest {
+        repository,
+        mut backup,
+        name: volume,
+        size,
+        mut properties,
+        bwlimit,
+        replaces,
+        ..
+    } = request;
+    if !properties.is_empty() || bwlimit.is_some() {
+        cx.require(DIRECT_BACKUPS)?;
+    }
+    let repository = cx.repository(repository.as_deref())?;
+    // The daemon would resolve a name later and with the rights of root, so other callers get a backup by its ID.
+    if let Err(denial) = cx.require(COPY_OUT) {
+        let found = find_backup(cx, &repository, &backup)?;
+        // A volume that this cluster does not have is in none of its projects, whatever its name was.
+        let origin = cx.origin(found).unwrap_or_default();
+        if changes_readers(origin, &volume) || changes_readers(&found.volume, &volume) {
+            return Err(denial);
+        }
+        backup = found.id.clone();
+        // The backup may be from before an administrator lowered the volume's limits or changed its class.
+        if project_of(&volume).is_some() {
+            let class = cx.origin(found).and_then(|_| cx.state.class_of(VolumeId(found.volume_id)));
+            properties.insert(Property::Class.key().into(), class.unwrap_or("inherit").into());
+            let limits = Property::of(Owner::Volume).filter(|property| property.is_limit());
+            properties.extend(limits.map(|limit| (limit.key().into(), "inherit".into())));
+        }
+    }
+    if cx.state.volume_named(&volume).is_some() {
+        let failure =
+            Failure::new(ErrorCode::UNUSABLE_RESTORE_TARGET, format!("volume {volume} already exists"))
+                .with_exit(exit::CONFLICT);
+        return Err(failure
+            .cause("a restore never overwrites a volume")
+            .fix("restore under another name, and then rename the volumes")
+            .into());
+    }
+    cx.state.check_new_name(&volume)?;
+    if replaces.as_ref().is_some_and(|old| changes_readers(old, &volume)) {
+        cx.require(COPY_OUT)?;
+    }
+    let replaces = replaces.map(|old| find_volume(cx.state, &old)).transpose()?.map(|id| id.0);
+    // Creating the volume checks the quotas too, but a dry run never gets there.
+    if let Some(size) = size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)) {
+        cx.state.check_new_size(&volume, size)?;
+    }
+    start(
+        cx,
+        vec![Work::Restore(RestoreWork { repository, backup, volume, replaces, size, properties, bwlimit })],
+    )
+}
+
+pub fn start_drill<'a>(cx: &'a Context, request: v1::StartDrillRequest) -> Result<Plan<'a>> {
+    let v1::StartDrillRequest { repository, backup, command, timeout_ms, bwlimit, .. } = request;
+    command.as_deref().map(check_name).transpose()?;
+    let repository = cx.repository(repository.as_deref())?;
+    let timeout_ms = timeout_ms.unwrap_or(HOUR);
+    Ok(Plan::new(cx).start([Work::Drill(DrillWork { repository, backup, command, timeout_ms, bwlimit })]))
+}
+
+pub fn verify_backups<'a>(cx: &'a Context, request: v1::VerifyBackupsRequest) -> Result<Plan<'a>> {
+    let v1::VerifyBackupsRequest { repository, backup, quick, bwlimit, .. } = request;
+    let repository = cx.repository(repository.as_deref())?;
+    Ok(Plan::new(cx).start([Work::Verify(VerifyWork { repository, backup, quick, bwlimit })]))
+}
+
+pub fn prune_backups<'a>(cx: &'a Context, request: v1::PruneBackupsRequest) -> Result<Plan<'a>> {
+    let volume = request.volume;
+    let keep = Retention::from(request.keep.unwrap_or_default());
+    if volume.is_some() == keep.keeps_all() {
+        return Err(invalid(
+            "a volume and the --keep-* options belong together",
+            "give both, or neither to only free space",
+        ));
+    }
+    let repository = cx.repository(request.repository.as_deref())?;
+    let upgrade_format = request.upgrade_format;
+    Ok(Plan::new(cx).start([Work::Prune(PruneWork { repository, volume, keep, upgrade_format })]))
+}
+
+pub fn delete_backups<'a>(cx: &'a Context, request: v1::DeleteBackupsRequest) -> Result<Plan<'a>> {
+    let repository = cx.repository(request.repository.as_deref())?;
+    request.backups.iter().try_for_each(|id| check_name(id))?;
+    Ok(Plan::new(cx).start([Work::Delete { repository, backups: request.backups }]))
+}
+
+pub fn cancel_job<'a>(cx: &'a Context, request: v1::CancelJobRequest) -> Result<Plan<'a>> {
+    let name = JobId(request.id).to_string();
+    let Some(task) = cx.records.task(JobId(request.id)) else {
+        return Err(AdminRefusal::NotFound { noun: ObjectKind::Job, name });
+    };
+    if !matches!(
+        task.work,
+        Work::Restore(_) | Work::Backup(BackupWork { policy: None, take_over: false, .. })
+    ) {
+        cx.require(CANCEL_CLUSTER_JOB)?;
+    }
+    if task.state.has_ended() {
+        return Err(AdminRefusal::JobFinished { name, state: task.state.to_api().to_string() });
+    }
+    Ok(Plan::new(cx).cancel(task))
+}
+
+pub fn submit_work<'a>(cx: &'a Context, request: v1::SubmitWorkRequest) -> Result<Plan<'a>> {
+    let work = serde_json::from_str(&request.work)
+        .map_err(|error| RecordRefusal::Invalid { problem: error.to_string() })?;
+    if cx.state.is_paused() && matches!(work, Work::Tier(_)) {
+        return Err(invalid(
+            "standbys and lifecycle rules are paused, because the metadata was restored",
+            "blockctl recovery review",
+        ));
+    }
+    let mut plan = Plan::new(cx).start([work]);
+    for (key, version) in request.expected {
+        if cx.state.record(&key).map_or(0, |record| record.version) != version {
+            // Planning again would not help, so this is not the refusal after which the I/O layer retries.
+            return Err(AdminRefusal::from(RecordRefusal::Conflict { key }).failure().into());
+        }
+        plan = plan.depend_on(key);
+    }
+    Ok(request.put.into_iter().fold(plan, |plan, (key, value)| plan.write(key, Some(value))))
+}
+
+pub fn discard_record<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+    let key = request.name;
+    if !cx.records.unreadable().contains(&key) {
+        return Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such unreadable record: {key}"))
+            .fix("blockctl status")
+            .into());
+    }
+    Ok(Plan::new(cx)
+        .report(EventKind::RecordDiscarded, format!("Discarded the unreadable record {key}"))
+        .write(key, None))
+}

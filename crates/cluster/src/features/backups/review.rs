@@ -1,0 +1,137 @@
+//! The review with which an administrator ends the pause after a restore of the metadata.
+
+use super::context::{Context, Result, invalid};
+use super::plan::Plan;
+use crate::core::calls::lookup::find_volume;
+use errors::health_codes;
+use proto::VolumeId;
+use proto::text::format_ms;
+use schema::backups::guard::Pause;
+use schema::backups::{Policy, Work};
+use schema::tiers::{Rule, Standby, StandbySource};
+use schema::v1::{self, EventKind, HoldKind};
+
+pub fn warning(cx: &Context) -> Option<v1::HealthCheck> {
+    let since_ms = Some(cx.records.find::<Pause>("")?.since_ms);
+    let text = "The metadata was restored, so nothing expires and no standby is updated".to_owned();
+    let action = "blockctl recovery review, and then blockctl recovery resume".to_owned();
+    Some(v1::HealthCheck {
+        since_ms,
+        ..v1::HealthCheck::warning(health_codes::DELETIONS_PAUSED, text, action)
+    })
+}
+
+/// Returns whether a restore or a drill has ended and has left its volume on hold.
+fn is_left_behind(cx: &Context, volume: &v1::VolumeSummary) -> bool {
+    let mut works = cx.records.pending_tasks().map(|task| &task.work);
+    match volume.hold.as_ref().map(|hold| hold.kind()) {
+        Some(HoldKind::Restoring) => {
+            !works.any(|work| matches!(work, Work::Restore(work) if work.volume == volume.name))
+        }
+        Some(HoldKind::Drill) => !works.any(|work| matches!(work, Work::Drill(_))),
+        _ => false,
+    }
+}
+
+pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
+    let mut items = Vec::new();
+    let mut add = |object: String, effect: &str, command: String| {
+        items.push(v1::ReviewItem { object, effect: effect.into(), command: format!("blockctl {command}") });
+    };
+    let when = |uptime_ms: u64| match uptime_ms.saturating_sub(cx.state.uptime_ms()) / 60_000 {
+        0 => "at once".into(),
+        minutes => format!("in {}", format_ms(minutes * 60_000)),
+    };
+    for (id, trashed) in cx.state.trash() {
+        let effect = format!("is erased from the trash {}", when(trashed.until_uptime_ms));
+        add(format!("volume {}", trashed.volume.name), &effect, format!("volume undelete @{id}"));
+    }
+    for (name, deadline) in
+        cx.state.expiries().filter_map(|(id, at)| Some((&cx.state.volumes().get(&id)?.name, at)))
+    {
+        add(
+            format!("volume {name}"),
+            &format!("expires {}", when(deadline)),
+            format!("volume set {name} expires=never"),
+        );
+    }
+    for v1::VolumeSummary { name, .. } in cx.volumes().iter().filter(|volume| is_left_behind(cx, volume)) {
+        add(
+            format!("volume {name}"),
+            "stays on hold, because it may be incomplete",
+            format!("recovery resume --release {name}"),
+        );
+    }
+    for (name, &id) in &cx.state.index().volume_names {
+        let effect = match cx.state.rewind_window_ms(id) {
+            0 if cx.state.last_minute(id).is_none() => continue,
+            0 => "is dropped".to_owned(),
+            window_ms => format!("expires after {}", format_ms(window_ms)),
+        };
+        add(format!("rewind history of {name}"), &effect, format!("volume set {name} rewind=DURATION"));
+    }
+    for name in cx.state.policies().values().map(|policy| &policy.name) {
+        add(
+            format!("snapshot policy {name}"),
+            "deletes old snapshots",
+            format!("snapshot policy show {name}"),
+        );
+    }
+    for (name, _) in cx.records.named::<Policy>() {
+        add(format!("backup policy {name}"), "deletes old backups", format!("backup policy show {name}"));
+    }
+    for (name, rule) in cx.records.named::<Rule>().filter(|(_, rule)| rule.enabled) {
+        add(format!("lifecycle rule {name}"), &rule.describe(), format!("lifecycle rule disable {name}"));
+    }
+    let standbys = cx.records.named::<Standby>().map(|(name, _)| name);
+    for name in standbys
+        .chain(cx.records.values::<StandbySource>().flat_map(|source| &source.patterns).map(String::as_str))
+    {
+        add(
+            format!("standby {name}"),
+            "is overwritten by each new backup",
+            format!("standby remove '{name}'"),
+        );
+    }
+    review_access(cx, add);
+    Ok(v1::Review { paused_since_ms: cx.records.find::<Pause>("").map(|pause| pause.since_ms), items })
+}
+
+/// A user, a provider or a token that was removed after the backup is valid again.
+fn review_access(cx: &Context, mut add: impl FnMut(String, &str, String)) {
+    for name in cx.state.access().users().keys() {
+        add(format!("user {name}"), "has access, even during the pause", format!("user delete {name}"));
+    }
+    if let Some(provider) = cx.state.web().logins.as_ref().and_then(|logins| logins.site.provider.as_ref()) {
+        add(
+            format!("provider {}", provider.issuer),
+            "admits users, even during the pause",
+            "dashboard set --no-oidc".to_owned(),
+        );
+    }
+    for name in cx.state.web().tokens.keys() {
+        add(format!("token {name}"), "has access, even during the pause", format!("token revoke {name}"));
+    }
+}
+
+pub fn resume_cluster<'a>(cx: &'a Context, request: v1::ResumeClusterRequest) -> Result<Plan<'a>> {
+    let mut plan = Plan::new(cx).delete::<Pause>("");
+    for name in &request.release {
+        let volume = cx.volume(find_volume(cx.state, name)?);
+        if !is_left_behind(cx, &volume) {
+            return Err(invalid(
+                format!("no ended job has left volume {name} on hold"),
+                "blockctl recovery review",
+            ));
+        }
+        plan = plan.release(VolumeId(volume.id));
+    }
+    let resumed = cx.state.is_paused().then(|| "Resumed expiry, lifecycle rules and standbys".to_owned());
+    let lines = Vec::from_iter(
+        resumed.into_iter().chain(request.release.iter().map(|name| format!("Released volume {name}"))),
+    );
+    Ok(match lines.is_empty() {
+        true => plan.respond("The cluster is not paused".into()),
+        false => plan.report(EventKind::ClusterResumed, lines.join(". ")),
+    })
+}

@@ -1,0 +1,4 @@
+//! Tests of backups.
+
+mod decisions;
+mod records;

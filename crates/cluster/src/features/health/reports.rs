@@ -1,0 +1,160 @@
+//! The health checks that come straight from the nodes' heartbeats.
+//!
+//! The replicated state learns of a fault only after a timeout, and of some faults not at all. These checks
+//! keep the cluster from counting as healthy meanwhile, and also while the leader has no current report.
+
+use crate::core::membership::liveness::LastHeartbeat;
+use crate::service::Service;
+use crate::state::MetaState;
+use errors::health_codes;
+use proto::control::health::{FileSystemSpace, Stall, StallCause};
+use proto::text::format_size;
+use proto::{BranchId, DriveId, NodeId};
+use schema::v1::{Health, HealthCheck};
+use std::collections::BTreeSet;
+
+impl Service {
+    /// Returns the node's heartbeat if it is recent and its sender is still connected. The watch stream of a
+    /// process that has died closes at once, long before `node_dead` has passed.
+    pub(crate) fn current_report(&self, state: &MetaState, node: NodeId) -> Option<&LastHeartbeat> {
+        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), node)?;
+        (self.watch.watcher(node) == Some(heartbeat.process)).then_some(heartbeat)
+    }
+
+    /// Returns whether the drive counts as up although no running process of its node reports that it serves.
+    pub(crate) fn is_unverified(&self, state: &MetaState, id: DriveId) -> bool {
+        if state.drive_down(id) {
+            return false;
+        }
+        let node = state.drives()[&id].node;
+        self.current_report(state, node).is_none()
+            || state.nodes()[&node].is_stopped()
+            || self.is_unserved(state, id)
+    }
+
+    /// Returns whether the drive's volumes are shown as degraded before it is marked down. A new leader first gives
+    /// the nodes time to find it, because every election would otherwise degrade all volumes.
+    pub(crate) fn is_suspect(&self, state: &MetaState, id: DriveId) -> bool {
+        self.is_unverified(state, id) && (self.has_listened_full_period(state) || self.is_unserved(state, id))
+    }
+
+    /// Returns the branches that have a replica on a suspect drive.
+    pub(crate) fn suspect_branches(&self, state: &MetaState) -> BTreeSet<BranchId> {
+        let suspect = state.index().uses.iter().filter(|(drive, _)| self.is_suspect(state, **drive));
+        suspect.flat_map(|(_, branches)| branches.keys().copied()).collect()
+    }
+
+    /// Adds an error for each volume whose guest is waiting for I/O.
+    pub(super) fn stall_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        for (id, node) in state.nodes() {
+            let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), *id);
+            for stall in heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.stalls) {
+                let (cause, action) = describe_stall(state, &node.name, stall);
+                checks.push(HealthCheck {
+                    health: Health::Err.into(),
+                    code: health_codes::VOLUME_STALLED.into(),
+                    text: format!("I/O of volume {} on node {} is stalled: {cause}", stall.volume, node.name),
+                    since_ms: Some(self.stamp_ms().saturating_sub(stall.waited.as_millis())),
+                    action,
+                });
+            }
+        }
+    }
+
+    /// Adds the checks for nodes that count as up: missing reports, and full state directories.
+    pub(super) fn report_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        let mut unreported = Vec::new();
+        for (id, node) in state.nodes().iter().filter(|(_, node)| node.down.is_none()) {
+            match self.current_report(state, *id) {
+                Some(report) if !node.is_stopped() => {
+                    let owner = format!("node {}", node.name);
+                    checks.extend(report.state_dir.and_then(|space| state_dir_check(&owner, space)));
+                }
+                _ => unreported.push(node.name.as_str()),
+            }
+        }
+        if !unreported.is_empty() {
+            checks.push(HealthCheck {
+                health: Health::Warn.into(),
+                code: health_codes::NODE_UNREPORTED.into(),
+                text: format!("The metad leader has no current report from {}", unreported.join(", ")),
+                since_ms: None,
+                action: "this is normal for a few seconds after a restart or an election; check again".into(),
+            });
+        }
+    }
+}
+
+/// Returns the likely cause of a stall on node `own`, and the remedy.
+fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, String) {
+    let names: Vec<String> = stall.peers.iter().map(|peer| state.node_name(*peer)).collect();
+    let peers = if names.is_empty() { "other nodes".to_owned() } else { names.join(", ") };
+    let show = format!("see blockctl volume show {}", stall.volume.split('@').next().unwrap_or_default());
+    match stall.cause {
+        StallCause::LargeFramesLost => (
+            format!(
+                "small frames reach {peers} but large ones do not, which suggests an MTU mismatch or an overloaded host"
+            ),
+            format!(
+                "set the same MTU on {own}, {peers} and the switches between them, and check the CPU load of these hosts"
+            ),
+        ),
+        StallCause::Unreachable => (
+            format!("there is no connection to {peers}"),
+            format!("check that blockd runs on {peers}, and the data network of {own}"),
+        ),
+        // No network is involved.
+        StallCause::Unresponsive if peers == own => (
+            format!("requests to {own} do not complete"),
+            format!("check the CPU load, the drives and the kernel log of {own}"),
+        ),
+        StallCause::Unresponsive => (
+            format!("requests to {peers} do not complete"),
+            format!(
+                "check the CPU load, the drives and the kernel log of {peers}, and the data network's load and MTU"
+            ),
+        ),
+        StallCause::TooFewReplicas => (
+            format!("too few replicas are in-sync, and those on {peers} are stale or missing"),
+            format!("start the nodes that are down, or wait for the resync; {show}"),
+        ),
+        StallCause::NoSpace => {
+            (format!("there is no space on the drives of {peers}"), "free space, or add drives".to_owned())
+        }
+        StallCause::InDoubt => (
+            format!("all reachable replicas may have lost writes, and those on {peers} are absent"),
+            "start the nodes that are down, or see blockctl recovery accept-loss".to_owned(),
+        ),
+        StallCause::SnapshotUnavailable => (
+            "no replica of the snapshot that it reads from responds".to_owned(),
+            format!("start the nodes that are down, and check the data network of {own} and its MTU"),
+        ),
+        StallCause::Metad => ("it is waiting for a decision of metad".to_owned(), show),
+        StallCause::Unknown => ("the cause is unknown".to_owned(), format!("see the log of blockd on {own}")),
+    }
+}
+
+/// Checks the file system of a state directory. `owner` names the daemon, such as `node pve1` or `metad 2`.
+pub fn state_dir_check(owner: &str, space: FileSystemSpace) -> Option<HealthCheck> {
+    let FileSystemSpace { free, total } = space;
+    // A large file system is not about to fill up just because its free share is small.
+    let is_below = |percent: u64, gib: u64| free < (total / 100 * percent).min(gib << 30);
+    let (health, code, state) = if is_below(2, 1) {
+        (Health::Err, health_codes::STATE_DIR_FULL, "full")
+    } else if is_below(10, 10) {
+        (Health::Warn, health_codes::STATE_DIR_NEARLY_FULL, "nearly full")
+    } else {
+        return None;
+    };
+    let free = format_size(free);
+    let total = format_size(total);
+    Some(HealthCheck {
+        health: health.into(),
+        code: code.into(),
+        text: format!(
+            "The file system with the state directory of {owner} is {state}: {free} of {total} free"
+        ),
+        since_ms: None,
+        action: "free space on it, for example by deleting old logs".into(),
+    })
+}

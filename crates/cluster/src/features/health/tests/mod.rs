@@ -1,0 +1,3 @@
+//! Tests of the health checks.
+
+mod checks;

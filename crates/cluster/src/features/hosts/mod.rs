@@ -1,0 +1,8 @@
+//! The administration of nodes, drives and pools.
+
+mod drive_move;
+mod ok_to_stop;
+pub(crate) mod pools;
+pub(crate) mod slices;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,87 @@
+//! Merges the views of a drive's slices, so that administrators see one drive.
+
+use crate::core::commands::total;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::{BranchId, DriveId};
+use schema::v1;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Service {
+    /// Describes the drive to which `id` belongs. It has the most serious state of any of its slices.
+    pub(crate) fn whole_drive_view(&self, state: &MetaState, id: DriveId) -> v1::Drive {
+        let mut slices = Vec::from_iter(state.slices_of(id).map(|slice| self.drive_view(state, slice)));
+        if slices.len() == 1 {
+            return slices.remove(0);
+        }
+        let sum = |amount: fn(&v1::Drive) -> u64| total(slices.iter().map(amount));
+
+        let branches =
+            slices.iter().filter_map(|slice| state.branches_on(DriveId(slice.id))).flat_map(BTreeMap::keys);
+        let whole = v1::Drive {
+            state: slices.iter().map(|slice| slice.state).max().unwrap_or_default(),
+            down_since_ms: slices.iter().filter_map(|slice| slice.down_since_ms).min(),
+            capacity: sum(|slice| slice.capacity),
+            used: sum(|slice| slice.used),
+            replicas: sum(|slice| slice.replicas),
+            volumes: u32::try_from(BTreeSet::from_iter(branches).len()).unwrap_or(u32::MAX),
+            bad_blocks: sum(|slice| slice.bad_blocks),
+            scrub_percent: slices.iter().filter_map(|slice| slice.scrub_percent).min(),
+            ..slices[0].clone()
+        };
+        let slice = |v1::Drive { id, state, capacity, used, replicas, .. }| v1::DriveSlice {
+            id,
+            state,
+            capacity,
+            used,
+            replicas,
+        };
+        v1::Drive { slices: slices.into_iter().map(slice).collect(), ..whole }
+    }
+}
+
+/// Counts the chunks of a branch on each whole drive.
+pub(crate) fn shares(state: &MetaState, branch: BranchId) -> Vec<v1::DriveShare> {
+    let mut shares: BTreeMap<DriveId, u32> = BTreeMap::new();
+    for (slice, chunks) in state.drives_of(branch) {
+        *shares.entry(state.whole_drive(slice)).or_default() += chunks;
+    }
+    let share = |(drive, chunks)| {
+        let node = state.drives()[&drive].node;
+        v1::DriveShare { node: node.0, node_name: state.node_name(node), drive: drive.0, chunks }
+    };
+    shares.into_iter().map(share).collect()
+}
+
+/// Merges the faults that have the same reason on the slices of one drive.
+pub(crate) fn merge_faults(state: &MetaState, faults: Vec<v1::Fault>) -> Vec<v1::Fault> {
+    let mut merged: Vec<v1::Fault> = Vec::new();
+    for fault in faults {
+        let drive = state.whole_drive(DriveId(fault.drive)).0;
+        let is_same = |known: &&mut v1::Fault| known.drive == drive && known.reason == fault.reason;
+        match merged.iter_mut().find(is_same).filter(|_| drive != fault.drive) {
+            Some(known) => known.chunks += fault.chunks,
+            None => merged.push(v1::Fault { drive, ..fault }),
+        }
+    }
+    merged
+}
+
+/// Sums the orphans on the slices of each drive. `orphans` must be sorted by drive.
+pub(crate) fn merge_orphans(
+    state: &MetaState,
+    orphans: impl Iterator<Item = v1::Orphans>,
+) -> Vec<v1::Orphans> {
+    let mut merged: Vec<v1::Orphans> = Vec::new();
+    for view in orphans {
+        let drive = state.whole_drive(DriveId(view.drive)).0;
+        match merged.last_mut().filter(|last| last.drive == drive) {
+            Some(last) => {
+                last.to_erase += view.to_erase;
+                last.unknown = last.unknown.saturating_add(view.unknown);
+            }
+            None => merged.push(v1::Orphans { drive, ..view }),
+        }
+    }
+    merged
+}

@@ -1,0 +1,3 @@
+//! Tests of the administration of hosts.
+
+mod ok_to_stop;

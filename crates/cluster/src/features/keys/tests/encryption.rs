@@ -1,0 +1,121 @@
+//! Which volumes are encrypted, and the life of their keys.
+
+use crate::core::calls::admin::SnapshotName;
+use crate::features::keys::KeyOp;
+use crate::features::projects::tests::catalog::config;
+use crate::features::projects::{Config, Owner};
+use crate::testing::fleet::*;
+use crate::{AdminRequest, Class, MetaState};
+use errors::ErrorCode;
+use proto::control::MetaRefusal;
+use proto::keys::{DataKeyId, WrappedKey};
+
+fn wrapped(id: u64, wrapping_key: &str) -> WrappedKey {
+    WrappedKey { id: DataKeyId(id), wrapping_key: wrapping_key.into(), ciphertext: String::new() }
+}
+
+/// Creates the volume `name`, or clones it from `source`. The request offers the key `id`, as metad's I/O layer does.
+fn create(
+    fleet: &mut Fleet,
+    source: Option<&str>,
+    name: &str,
+    pairs: &str,
+    id: u64,
+) -> Result<(), ErrorCode> {
+    let name = name.to_owned();
+    let config = Config { key: Some(wrapped(id, "old")), ..config(pairs) };
+    let class = Class::default();
+    let prefer = None;
+    fleet.code(match source.map(String::from) {
+        None => AdminRequest::VolumeCreate { name, size: 8 << 20, chunk_shift: None, class, prefer, config },
+        Some(source) => {
+            let snapshot = None;
+            let size = None;
+            let class = None;
+            let id = id.into();
+            AdminRequest::VolumeClone { source, snapshot, name, size, class, prefer, id, config }
+        }
+    })?;
+    fleet.settle(20);
+    Ok(())
+}
+
+fn stored(fleet: &Fleet) -> Vec<u64> {
+    fleet.state.wrapped_keys().keys().map(|id| id.0).collect()
+}
+
+#[test]
+fn a_key_lasts_as_long_as_anything_needs_it() {
+    let mut fleet = Fleet::new(3);
+    assert_eq!(fleet.create_with("v", 8, "encryption=on"), Err(ErrorCode::KEY_UNAVAILABLE));
+    create(&mut fleet, None, "v", "encryption=on", 1).unwrap();
+    assert_eq!(
+        create(&mut fleet, Some("v"), "clone", "encryption=off", 2),
+        Err(ErrorCode::ENCRYPTION_REQUIRED)
+    );
+    create(&mut fleet, Some("v"), "clone", "", 2).unwrap();
+    fleet.admin_delayed(snapshot_request("v", "s", 9)).unwrap();
+    let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
+    fleet.code(AdminRequest::VolumeRollback { name, safety: None }).unwrap();
+    fleet.settle(20);
+    assert_eq!(
+        (fleet.show("v").key, fleet.show("clone").key),
+        (DataKeyId(1).to_string(), DataKeyId(2).to_string())
+    );
+
+    let clone = proto::BranchId(fleet.show("clone").branch);
+    let Some(MetaRefusal::KeysNeeded { keys }) = fleet.try_guest(1, clone) else {
+        panic!("attached without keys")
+    };
+    assert_eq!(Vec::from_iter(keys.values().map(|id| id.0)), [1, 2]);
+    assert_eq!(fleet.state.key_views()[0].needed_by, ["clone", "v"]);
+    assert_eq!(fleet.code(AdminRequest::Keys(KeyOp::Erase(DataKeyId(1)))), Err(ErrorCode::KEY_IN_USE));
+
+    fleet.code(delete_request("clone", false, false)).unwrap();
+    assert_eq!(stored(&fleet), [1, 2], "a volume in the trash can be restored");
+    fleet.code(AdminRequest::VolumePurge { name: "clone".into() }).unwrap();
+    assert_eq!(fleet.event_messages("KeyDestroyed"), ["Destroyed key 0000000000000002 of volume clone"]);
+    fleet.code(AdminRequest::Keys(KeyOp::Rewrap(vec![wrapped(1, "new"), wrapped(2, "new")]))).unwrap();
+    assert_eq!(Vec::from_iter(fleet.state.wrapped_keys().values()), [&wrapped(1, "new")]);
+    assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
+
+    fleet.code(delete_request("v", true, false)).unwrap();
+    fleet.code(AdminRequest::Keys(KeyOp::Import(vec![wrapped(3, "new")]))).unwrap();
+    assert_eq!(stored(&fleet), [3]);
+    fleet.code(AdminRequest::Keys(KeyOp::Erase(DataKeyId(3)))).unwrap();
+    assert!(stored(&fleet).is_empty());
+}
+
+#[test]
+fn no_unencrypted_volume_enters_a_project_that_requires_encryption() {
+    let mut fleet = Fleet::new(3);
+    fleet.define(Owner::Class, "plain", "encryption=off").unwrap();
+    fleet.define(Owner::Project, "lab", "").unwrap();
+    create(&mut fleet, None, "lab/old", "", 1).unwrap();
+    assert_eq!((fleet.property("lab/old", "encryption"), stored(&fleet)), ("off (default)".into(), vec![]));
+    assert_eq!(
+        fleet.define(Owner::Project, "lab", "encryption=required"),
+        Err(ErrorCode::ENCRYPTION_REQUIRED)
+    );
+    fleet.code(delete_request("lab/old", false, false)).unwrap();
+    fleet.define(Owner::Project, "lab", "encryption=required").unwrap();
+
+    let restore =
+        |to: Option<&str>| AdminRequest::VolumeRestore { name: "lab/old".into(), to: to.map(Into::into) };
+    assert_eq!(fleet.code(restore(None)), Err(ErrorCode::ENCRYPTION_REQUIRED));
+    fleet.code(restore(Some("old"))).unwrap();
+    let rename = AdminRequest::VolumeRename { name: "old".into(), to: "lab/old".into() };
+    assert_eq!(fleet.code(rename), Err(ErrorCode::ENCRYPTION_REQUIRED));
+    assert_eq!(create(&mut fleet, None, "lab/v", "encryption=off", 2), Err(ErrorCode::ENCRYPTION_REQUIRED));
+    create(&mut fleet, None, "lab/v", "class=plain", 2).unwrap();
+    assert_eq!(fleet.property("lab/v", "encryption"), "on (project lab)");
+    assert_eq!(fleet.configure("lab/v", "encryption=off"), Err(ErrorCode::FIXED_PROPERTY));
+    assert_eq!(create(&mut fleet, Some("old"), "lab/converted", "", 3), Err(ErrorCode::ENCRYPTION_REQUIRED));
+    create(&mut fleet, Some("old"), "converted", "encryption=on", 3).unwrap();
+    assert!(fleet.show("converted").inherits_plaintext && !fleet.show("lab/v").inherits_plaintext);
+    let rename = AdminRequest::VolumeRename { name: "converted".into(), to: "lab/converted".into() };
+    assert_eq!(fleet.code(rename), Err(ErrorCode::ENCRYPTION_REQUIRED));
+    fleet.define(Owner::Class, "secret", "encryption=required").unwrap();
+    assert_eq!(fleet.configure("old", "class=secret"), Err(ErrorCode::ENCRYPTION_REQUIRED));
+    fleet.configure("lab/v", "class=secret").unwrap();
+}

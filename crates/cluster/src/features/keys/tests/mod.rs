@@ -1,0 +1,3 @@
+//! Tests of the keys of encrypted volumes.
+
+mod encryption;

@@ -1,0 +1,3 @@
+//! Tests of projects.
+
+pub(crate) mod catalog;

@@ -1,0 +1,4 @@
+//! Tests of publications.
+
+mod presence;
+mod provisioning;

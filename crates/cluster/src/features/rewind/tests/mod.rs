@@ -1,0 +1,5 @@
+//! Tests of the rewind history.
+
+mod commands;
+mod history;
+mod history_costs;

@@ -1,0 +1,5 @@
+//! Tests of snapshots.
+
+mod commands;
+mod freeze;
+mod policies;

@@ -1,0 +1,370 @@
+//! Snapshot policies and quotas: exact responses to commands, retention, and scheduling by the leader as time
+//! passes.
+//!
+//! A slot is a point in time at which a policy's schedule calls for a snapshot.
+
+use crate::core::branches::rows::{PolicyId, Quota};
+use crate::core::commands::command::SnapshotItem;
+use crate::testing::fleet::Fleet;
+use crate::testing::*;
+use crate::{AdminRefusal, AdminRequest, AdminResponse, Op, Response};
+use errors::ErrorCode;
+use proptest::prelude::*;
+use proto::{BranchId, Generation, Span, VolumeId};
+use schedule::{Retention, Schedule};
+use schema::refusal::ObjectKind;
+use std::collections::BTreeSet;
+
+const SIZE: u64 = 20 * MIB;
+const DAY: u64 = 86_400_000;
+const POLICY: PolicyId = PolicyId(1);
+
+fn keep_last(last: u32) -> Retention {
+    Retention { last, ..Retention::default() }
+}
+fn create(name: &str, retention: Retention) -> Op {
+    let max_snapshots = u64::from(retention.last + retention.daily);
+    let schedules = vec![Schedule::parse("daily").expect("the schedule is valid")];
+    Op::PolicyCreate { name: name.into(), schedules, jitter_ms: 0, retention, max_snapshots }
+}
+fn attach(volume: VolumeId) -> Op {
+    Op::PolicyAttach { policy: POLICY, volume }
+}
+fn detach(volume: VolumeId) -> Op {
+    Op::PolicyDetach { policy: POLICY, volume }
+}
+fn quota(volume: VolumeId, max: u32, manual_only: bool) -> Op {
+    Op::QuotaSet { volume, quota: Some(Quota { max, manual_only }) }
+}
+/// Builds the command that takes the policy's snapshot of `volume` for the slot at `slot_ms`.
+fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
+    let branch = world.state.volumes()[&volume].branch;
+    let item = SnapshotItem { volume, branch, name: format!("run-{slot_ms}"), id: slot_ms.into() };
+    Op::PolicyRun { policy: POLICY, items: vec![item], slot_ms }
+}
+fn no_policy() -> AdminRefusal {
+    AdminRefusal::NotFound { noun: ObjectKind::Policy, name: "p1".into() }
+}
+
+#[test]
+fn policies_are_created_attached_detached_and_deleted() {
+    let (mut world, volume, _) = World::with_volume(3, SIZE);
+    assert_eq!(world.admin(attach(volume)), Err(no_policy()));
+    let created = world.apply(Some(3), create("d", keep_last(2)));
+    assert_eq!(created, Response::Admin(Ok(AdminResponse::Done)));
+    assert_eq!(world.apply(Some(3), create("d", keep_last(2))), created);
+    assert_eq!(world.admin(create("d", keep_last(3))), err_exists(ObjectKind::Policy, "d"));
+    for (bad, why) in [
+        (create("e", Retention::default()), "retention rule"),
+        (create("e", keep_last(1001)), "1001"),
+        (create(&"e".repeat(113), keep_last(1)), "112 bytes"),
+        (
+            Op::PolicyCreate {
+                name: "e".into(),
+                schedules: vec![],
+                jitter_ms: 0,
+                retention: keep_last(1),
+                max_snapshots: 1,
+            },
+            "1 to 8",
+        ),
+    ] {
+        let Err(AdminRefusal::BadPolicy { reason: actual, .. }) = world.admin(bad) else {
+            panic!("an invalid policy was accepted")
+        };
+        assert!(actual.contains(why), "{actual}");
+    }
+    assert!(matches!(world.admin(create("-", keep_last(1))), Err(AdminRefusal::BadName { .. })));
+    assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done), "duplicate");
+    let used = AdminRefusal::PolicyInUse { name: "d".into(), volumes: vec!["v".into()] };
+    assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(used));
+    world.admin(detach(volume)).expect("attached");
+    let not_attached = AdminRefusal::PolicyNotAttached { policy: "d".into(), name: "v".into() };
+    assert_eq!(world.admin(detach(volume)), Err(not_attached));
+    world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used");
+    assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(no_policy()));
+    assert!(matches!(world.admin(attach(VolumeId(9))), Err(AdminRefusal::NotFound { .. })));
+}
+
+#[test]
+fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
+    let (mut world, volume, b) = World::with_volume(3, SIZE);
+    world.admin(create("d", keep_last(2))).expect("creation succeeds");
+    let late = run_slot(&world, volume, world.at_ms + DAY);
+    let changed = err_changed("v");
+    assert_eq!(world.admin(late.clone()), changed, "not attached");
+    world.admin(attach(volume)).expect("attached");
+    assert_eq!(
+        world.admin(run_slot(&world, volume, world.at_ms - 10)),
+        changed,
+        "the slot predates the attachment"
+    );
+    world.snapshot(volume, "mine").expect("sealed at once");
+    let slots: Vec<u64> = (1..=5).map(|d| world.at_ms + d * DAY).collect();
+    for slot in &slots {
+        let op = run_slot(&world, volume, *slot);
+        world.at_ms = *slot;
+        world.admin(op.clone()).expect("sealed at once");
+        assert_eq!(world.admin(op), changed, "duplicate");
+    }
+    assert_eq!(world.admin(late), changed, "delayed command");
+    let kept: Vec<String> = slots[3..].iter().map(|s| format!("run-{s}")).collect();
+    assert_eq!(world.snapshot_names(volume), [vec!["mine".to_owned()], kept.clone()].concat());
+    // Retention spares a snapshot while it is protected or has clones.
+    let last = world.state.snapshot_named(volume, &kept[1]).unwrap().0;
+    let before = world.state.snapshot_named(volume, &kept[0]).unwrap().0;
+    let (branch, generation) = before;
+    let until_ms = world.at_ms + 2 * DAY + DAY / 2;
+    world
+        .admin(Op::SnapshotProtect { branch, generation, name: kept[0].clone(), until_ms, force: None })
+        .expect("protection is extended");
+    world.admin(clone_op(b, last.1.0, "c", SIZE)).expect("cloned");
+    for d in 6..=8 {
+        let op = run_slot(&world, volume, slots[0] + d * DAY);
+        world.at_ms = slots[0] + d * DAY;
+        world.admin(op).expect("sealed at once");
+    }
+    let remaining: BTreeSet<String> = world.snapshot_names(volume).into_iter().collect();
+    assert!(remaining.contains(&kept[1]) && remaining.contains("mine"), "{remaining:?}");
+    assert!(!remaining.contains(&kept[0]), "the protection has expired: {remaining:?}");
+    assert_eq!(remaining.len(), 4, "{remaining:?}");
+    // Detaching the policy deletes no snapshots.
+    world.admin(detach(volume)).expect("attached");
+    assert_eq!(world.snapshot_names(volume).len(), 4);
+}
+
+#[test]
+fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
+    let (mut world, volume, _) = World::with_volume(3, SIZE);
+    world.admin(create("d", keep_last(2))).expect("creation succeeds");
+    let run_for_three_days = |world: &mut World| {
+        world.admin(attach(volume)).expect("attached");
+        for _ in 0..3 {
+            world.at_ms += DAY;
+            let op = run_slot(world, volume, world.at_ms);
+            world.admin(op).expect("sealed at once");
+        }
+        world.snapshot_names(volume)
+    };
+    let before = run_for_three_days(&mut world);
+    assert_eq!(before.len(), 2);
+    world.admin(detach(volume)).expect("attached");
+    world.at_ms += 1;
+    let after = run_for_three_days(&mut world);
+    assert_eq!((after.len(), &after[..2]), (4, &before[..]), "retention ignores the earlier snapshots");
+    world.admin(quota(volume, 4, false)).expect("two count as manual and two as the policy's");
+    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(ErrorCode::SNAPSHOT_QUOTA));
+    // A volume in the trash does not keep a policy in use.
+    world.admin(trash_op(volume)).expect("the volume is in the trash");
+    world.admin(Op::PolicyDelete { policy: POLICY }).expect("no volume uses it");
+    world.admin(Op::VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
+    assert!(world.state.policy_bindings().is_empty());
+    world.state.check();
+}
+
+#[test]
+fn protected_policy_snapshots_count_toward_the_quota() {
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.admin(create("d", keep_last(1))).expect("creation succeeds");
+    world.admin(attach(volume)).expect("attached");
+    for _ in 0..3 {
+        world.at_ms += DAY;
+        let slot = world.at_ms;
+        let op = run_slot(&world, volume, slot);
+        world.admin(op).expect("sealed at once");
+        let name = format!("run-{slot}");
+        let generation = world.state.branches()[&branch].generation;
+        let generation = Generation(generation.0 - 1);
+        let until_ms = world.at_ms + 100 * DAY;
+        world
+            .admin(Op::SnapshotProtect { branch, generation, name, until_ms, force: None })
+            .expect("protection is extended");
+    }
+    world.admin(quota(volume, 2, false)).expect_err("three protected snapshots exist");
+    world.admin(quota(volume, 3, false)).expect("the three snapshots fit");
+    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(ErrorCode::SNAPSHOT_QUOTA));
+}
+
+#[test]
+fn a_slot_runs_again_after_its_seal_is_aborted() {
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.admin(create("d", keep_last(2))).expect("creation succeeds");
+    world.admin(attach(volume)).expect("attached");
+    let epoch = world.guest(branch, 1).epoch;
+    let slot = world.at_ms + DAY;
+    world.admin(run_slot(&world, volume, slot)).expect("the seal starts");
+    let busy = run_slot(&world, volume, slot + DAY);
+    assert_eq!(world.admin(busy), err_seal_busy("v"));
+    assert_eq!(
+        world.state.policy_bindings()[&(volume, POLICY)].last_slot_ms,
+        slot,
+        "a refused run does not advance the slot"
+    );
+    assert!(world.internal(Op::SealAbort { branch, generation: Generation(1) }));
+    world.admin(run_slot(&world, volume, slot)).expect("the seal starts again");
+    world.node(Op::Sealed { branch, epoch, generation: Generation(2) });
+    assert_eq!(world.snapshot_names(volume), [format!("run-{slot}")]);
+}
+
+#[test]
+fn a_quota_limits_manual_snapshots_and_policies() {
+    let (mut world, volume, _) = World::with_volume(3, SIZE);
+    world.admin(create("d", Retention { daily: 7, ..Retention::default() })).expect("creation succeeds");
+    world.admin(quota(volume, 5, false)).expect("no policy is attached");
+    let conflict =
+        |needs, max| AdminRefusal::PolicyConflict { policy: "d".into(), name: "v".into(), needs, max };
+    assert_eq!(
+        world.admin(attach(volume)),
+        Err(conflict(7, 5)),
+        "seven daily snapshots exceed a quota of five"
+    );
+    world.admin(quota(volume, 5, true)).expect("the quota covers only manual snapshots");
+    world.admin(attach(volume)).expect("attached");
+    assert_eq!(world.admin(quota(volume, 6, false)), Err(conflict(7, 6)));
+    world.admin(quota(volume, 8, false)).expect("the policy fits the quota");
+    world.snapshot(volume, "a").expect("one snapshot is left beside the policy's seven");
+    let full = |reserved, manual, max| AdminRefusal::QuotaFull { name: "v".into(), max, manual, reserved };
+    assert_eq!(world.snapshot(volume, "b"), Err(full(7, 1, 8)), "seven are reserved for the policy");
+    world.admin(quota(volume, 1, true)).expect("one manual snapshot fits");
+    assert_eq!(world.snapshot(volume, "b"), Err(full(0, 1, 1)));
+    // An attached policy runs even if the quota is used up.
+    let op = run_slot(&world, volume, world.at_ms + DAY);
+    world.admin(op).expect("sealed at once");
+    world.admin(Op::QuotaSet { volume, quota: None }).expect("the quota is removed");
+    world.snapshot(volume, "b").expect("no quota");
+    // The snapshots of a detached policy count as manual.
+    world.admin(detach(volume)).expect("attached");
+    world.admin(quota(volume, 3, false)).expect("no policy is attached");
+    assert_eq!(world.snapshot(volume, "c"), Err(full(0, 3, 3)));
+    // Deleting the volume deletes its policy binding and quota.
+    world.admin(attach(volume)).expect_err("three manual snapshots use up the quota");
+    world.admin(quota(volume, 20, false)).expect("the quota is raised");
+    world.admin(attach(volume)).expect("the policy fits the quota");
+    world.admin(delete_op(volume)).expect("deleted");
+    assert!(world.state.policy_bindings().is_empty() && world.state.quota(volume).is_none());
+    world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used any more");
+}
+
+// The following tests go through the leader service.
+
+fn create_request(schedules: &[&str], jitter_ms: u64, retention: Retention) -> AdminRequest {
+    let schedules = schedules.iter().map(|s| (*s).to_owned()).collect();
+    AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms, retention }
+}
+fn attach_request(volume: &str) -> AdminRequest {
+    AdminRequest::PolicyAttach { name: "p".into(), volume: volume.into() }
+}
+/// Returns the slots of the named volume's policy snapshots.
+fn policy_slots(fleet: &Fleet, name: &str) -> Vec<u64> {
+    let (volume, _) = fleet.state.volume_named(name).expect("the object exists");
+    fleet.state.snapshots_of(volume).filter_map(|(_, s)| s.policy.map(|m| m.slot_ms)).collect()
+}
+
+#[test]
+fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
+    let (mut fleet, _) = Fleet::with_volume(3, 20);
+    let bad = fleet.admin(create_request(&["sometimes"], 0, keep_last(3))).unwrap_err();
+    assert_eq!(bad.code(), ErrorCode::INVALID_POLICY);
+    fleet.admin(create_request(&["*/5 * * * *"], 0, keep_last(3))).expect("creation succeeds");
+    fleet.admin(attach_request("v")).expect("attached");
+    fleet.run(Span::secs(16 * 60));
+    let slots = policy_slots(&fleet, "v");
+    assert_eq!(slots.len(), 3);
+    assert!(slots.iter().all(|s| s % 300_000 == 0) && slots[2] - slots[0] == 600_000, "{slots:?}");
+    // The cluster has no leader for half an hour.
+    fleet.event(crate::ServiceEvent::LostLeader);
+    fleet.now = fleet.now + Span::secs(1800);
+    fleet.event(crate::ServiceEvent::BecameLeader);
+    fleet.run(Span::secs(10));
+    let after = policy_slots(&fleet, "v");
+    assert_eq!(after.len(), 3);
+    assert_eq!(after[1], slots[2], "one run covers all missed slots");
+    assert!(after[2] - after[1] >= 1_500_000);
+    let Ok(AdminResponse::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: Some("p".into()) })
+    else {
+        panic!("no policy")
+    };
+    let line = &shown[0].volumes[0];
+    assert_eq!((line.name.as_str(), line.last_run_ms, line.late), ("v", Some(after[2]), false));
+    assert_eq!(line.next_run_ms, after[2] + 300_000);
+    fleet.state.check();
+}
+
+#[test]
+fn jitter_spreads_the_volumes_and_a_failed_run_is_retried() {
+    let mut fleet = Fleet::new(3);
+    let branch = fleet.ready("a", 20);
+    fleet.ready("b", 20);
+    fleet.admin(create_request(&["*/10 * * * *"], 240_000, keep_last(2))).expect("creation succeeds");
+    fleet.admin(attach_request("a")).expect("attached");
+    fleet.admin(attach_request("b")).expect("attached");
+    fleet.guest(1, branch);
+    fleet.seals_stalled = true;
+    fleet.run(Span::secs(20 * 60));
+    assert!(policy_slots(&fleet, "a").is_empty() && !policy_slots(&fleet, "b").is_empty());
+    fleet.seals_stalled = false;
+    fleet.run(Span::secs(70));
+    assert_eq!(policy_slots(&fleet, "a").len(), 1);
+    fleet.run(Span::secs(20 * 60));
+    assert_eq!((policy_slots(&fleet, "a").len(), policy_slots(&fleet, "b").len()), (2, 2));
+    let created = |v: &str| {
+        let (volume, _) = fleet.state.volume_named(v).expect("the volume exists");
+        let (_, newest) = fleet.state.snapshots_of(volume).last().expect("the policy has run");
+        newest.created_ms % 600_000
+    };
+    assert!(created("a").abs_diff(created("b")) > 1000, "the volumes run at different times");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 20, ..ProptestConfig::default() })]
+
+    /// Runs a policy for months, with gaps and with manual snapshots and deletions. Slots must only rise,
+    /// manual snapshots must survive, and the policy must never retain more than its computed maximum.
+    #[test]
+    fn a_long_running_policy_stays_within_its_retention_bound(
+        counts in prop::array::uniform3(0..4u32),
+        steps in prop::collection::vec((0..8u8, 1..40u64), 1..120),
+    ) {
+        let retention = Retention { last: counts[0], daily: counts[1], weekly: counts[2], ..Retention::default() };
+        prop_assume!(!retention.keeps_all());
+        let schedules = vec![Schedule::parse("0 */6 * * *").unwrap()];
+        let mut world = World::with_nodes(3);
+        world.at_ms = 1_700_000_000_000;
+        let (v, b): (VolumeId, BranchId) = world.volume("v", SIZE, &[1, 2, 3]);
+        let max_snapshots = schedule::max_retained(&schedules, &retention, world.at_ms).unwrap() - 1;
+        let every = schedules[0].clone();
+        world.admin(Op::PolicyCreate { name: "d".into(), schedules, jitter_ms: 0, retention, max_snapshots }).unwrap();
+        world.admin(attach(v)).unwrap();
+        let mut manual = BTreeSet::new();
+        let mut last = 0;
+        for (i, (action, hours)) in steps.into_iter().enumerate() {
+            world.at_ms += hours * 3_600_000;
+            match action {
+                0 => {
+                    world.snapshot(v, &format!("mine-{i}")).unwrap();
+                    manual.insert(format!("mine-{i}"));
+                }
+                1 => {
+                    if let Some(name) = manual.pop_first() {
+                        let ((branch, generation), _) = world.state.snapshot_named(v, &name).unwrap();
+                        world.admin(Op::SnapshotDelete { branch, generation, name }).unwrap();
+                    }
+                }
+                _ => {
+                    let slot = every.last_until(world.at_ms).unwrap();
+                    let op = run_slot(&world, v, slot);
+                    let ran = world.admin(op).is_ok();
+                    prop_assert!(!ran || slot > last);
+                    last = last.max(if ran { slot } else { 0 });
+                }
+            }
+            let all = world.state.snapshots_of(v);
+            let (own, unscheduled): (Vec<_>, Vec<_>) = all.map(|(_, s)| s.clone()).partition(|s| s.policy.is_some());
+            prop_assert_eq!(unscheduled.into_iter().map(|s| s.name).collect::<BTreeSet<_>>(), manual.clone());
+            prop_assert!(own.len() as u64 <= max_snapshots, "{} of {}", own.len(), max_snapshots);
+            prop_assert!(last == 0 || retention.last == 0 || own.iter().any(|s| s.policy.unwrap().slot_ms == last));
+        }
+        prop_assert_eq!(world.state.retained(b).count(), world.state.snapshots_of(v).count() as u64);
+    }
+}

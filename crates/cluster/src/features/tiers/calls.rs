@@ -1,0 +1,192 @@
+//! The calls about tiers.
+
+use crate::core::calls::lookup::find_volume;
+use crate::core::placement::pools::PoolRequest;
+use crate::features::backups::context::{Context, Result, invalid};
+use crate::features::backups::plan::Plan;
+use errors::{ErrorCode, Failure};
+use proto::VolumeId;
+use schema::backups::{Record, RepositoryConfig, Task, TaskState, Work};
+use schema::roles::privileges::ERASE;
+use schema::tiers::{AgeReset, ColdState, ColdVolume, Tier, TierConfig, TierWork};
+use schema::v1::{self, EventKind};
+
+/// For how long a provisioner cannot repeat a recall that has failed. Each attempt may download the whole volume.
+const RECALL_BACKOFF_MS: u64 = 15 * 60_000;
+
+fn tier_of(level: v1::TierLevel) -> Result<Tier> {
+    Tier::from_api(level).ok_or_else(|| invalid("the request names no tier", "choose hot, warm or cold"))
+}
+
+pub fn list_tiers(cx: &Context, _: v1::ListRequest) -> Result<v1::Tiers> {
+    let inventory = cx.inventory();
+    let describe = |tier: Tier| {
+        let config = inventory.config(tier)?;
+        let (volumes, used_bytes) = inventory.usage(tier);
+        Some(v1::Tier {
+            tier: tier.to_api().into(),
+            volumes: volumes as u64,
+            used_bytes,
+            max_bytes: config.max_bytes,
+            cost_per_gb: config.cost_per_gb,
+            cost_per_month: config.cost(used_bytes),
+            location: config.location,
+        })
+    };
+    Ok(v1::Tiers { tiers: Tier::ALL.into_iter().filter_map(describe).collect() })
+}
+
+pub fn list_volume_tiers(cx: &Context, request: v1::ListByVolumeRequest) -> Result<v1::VolumeTiers> {
+    let only = request.volume.map(|name| find_volume(cx.state, &name)).transpose()?;
+    let inventory = cx.inventory();
+    let describe = |volume: &v1::VolumeSummary| {
+        let (tier, used_bytes) = inventory.placement(volume);
+        v1::VolumeTier {
+            volume: volume.name.clone(),
+            tier: tier.map(Tier::to_api).unwrap_or_default().into(),
+            pool: volume.pool.clone(),
+            used_bytes,
+            cold_state: inventory
+                .cold_copy(volume)
+                .map(|cold| cold.state.to_api())
+                .unwrap_or_default()
+                .into(),
+            last_used_ms: volume.usage.as_ref().map_or(0, |usage| usage.last_used_ms),
+            attached: volume.in_use,
+        }
+    };
+    let volumes = inventory.volumes.iter().filter(|volume| only.is_none_or(|id| id.0 == volume.id));
+    Ok(v1::VolumeTiers { volumes: volumes.map(describe).collect() })
+}
+
+pub fn set_tier<'a>(cx: &'a Context, request: v1::SetTierRequest) -> Result<Plan<'a>> {
+    let tier = tier_of(request.tier())?;
+    let kind = tier.location_kind();
+    let old = cx.records.value::<TierConfig>(tier.as_str()).unwrap_or_default();
+    let config = TierConfig {
+        location: request.location.unwrap_or(old.location),
+        max_bytes: request.max_bytes.or(old.max_bytes).filter(|max| *max > 0),
+        cost_per_gb: request.cost_per_gb.unwrap_or(old.cost_per_gb),
+    };
+    let refuse = |message: String, fix: String| {
+        Err(Failure::new(ErrorCode::INVALID_TIER_OR_RULE, message).fix(fix).into())
+    };
+    let location = &config.location;
+    let other = if tier == Tier::Hot { Tier::Warm } else { Tier::Hot };
+    let dependency = if location.is_empty() {
+        return refuse(format!("the {tier} tier is a {kind}"), format!("name it with --{kind}"));
+    } else if !(0.0..1e15).contains(&config.cost_per_gb) {
+        return refuse(
+            format!("the price of the {tier} tier is not valid"),
+            "give a price such as 0.03".into(),
+        );
+    } else if tier == Tier::Cold {
+        RepositoryConfig::key(&cx.repository(Some(location))?)
+    } else if !cx.state.pool_exists(location) {
+        return Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such pool: {location}"))
+            .fix("blockctl pool list")
+            .into());
+    } else if cx.records.find::<TierConfig>(other.as_str()).is_some_and(|other| other.location == *location) {
+        return refuse(
+            format!("pool {location} is the {other} tier"),
+            format!("use another pool, or run: blockctl tier remove {other}"),
+        );
+    } else {
+        TierConfig::key(other.as_str())
+    };
+    let message = format!("Set the {tier} tier to {kind} {location}");
+    Ok(Plan::new(cx)
+        .depend_on(dependency)
+        .put(tier.as_str(), &config)
+        .report(EventKind::LifecycleTierSet, message))
+}
+
+pub fn unset_tier<'a>(cx: &'a Context, request: v1::UnsetTierRequest) -> Result<Plan<'a>> {
+    let tier = tier_of(request.tier())?;
+    Ok(Plan::new(cx)
+        .delete::<TierConfig>(tier.as_str())
+        .report(EventKind::LifecycleTierSet, format!("Unset the {tier} tier")))
+}
+
+fn needs_recall(cx: &Context, volume: VolumeId) -> bool {
+    cx.records.find::<ColdVolume>(&volume.0.to_string()).is_some_and(|cold| cold.state != ColdState::Recalled)
+}
+
+/// If the plan starts no job, the I/O layer must then move the volume to the tier's pool.
+pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Result<Plan<'a>> {
+    let tier = tier_of(request.tier())?;
+    let name = request.name;
+    let inventory = cx.inventory();
+    let id = find_volume(cx.state, &name)?;
+    let (current, bytes) = inventory.placement(&cx.volume(id));
+    let config = inventory
+        .config(tier)
+        .filter(|_| current == Some(tier))
+        .map_or_else(|| inventory.admit(tier, bytes), Ok);
+    let pool = config
+        .map_err(|cause| Failure::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list"))?
+        .location;
+    let plan = Plan::new(cx);
+    if tier == Tier::Cold {
+        let fix = "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
+        let failure =
+            Failure::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold")).fix(fix);
+        cx.check_unneeded(id).map_err(|refusal| failure.cause(refusal.failure().message))?;
+        return Ok(plan.start([Work::Tier(TierWork::Archive { volume: name, rule: None })]));
+    } else if needs_recall(cx, id) {
+        return Ok(plan.start([Work::Tier(TierWork::Recall {
+            volume: name,
+            tier: Some(tier),
+            abandon: false,
+            skip_damaged: false,
+        })]));
+    }
+    let message = format!("Moving volume {name} to the {tier} tier (pool {pool})");
+    let used = cx.inputs.used.get(&id).copied();
+    cx.service.pool_request(
+        cx.state,
+        PoolRequest::Move { name, pool: Some(pool), domain: None, zones: None, used },
+    )?;
+    // Otherwise a rule could move the volume back within the hour.
+    Ok(plan.put(&id.0.to_string(), &AgeReset(cx.now_ms)).report(EventKind::LifecycleMoved, message))
+}
+
+pub fn recall_volume<'a>(cx: &'a Context, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {
+    let v1::RecallVolumeRequest { name: volume, abandon, skip_damaged, .. } = request;
+    let id = find_volume(cx.state, &volume)?;
+    if !needs_recall(cx, id) {
+        return Err(Failure::new(ErrorCode::NOT_COLD, format!("volume {volume} is not cold"))
+            .fix("blockctl tier list --volumes")
+            .into());
+    }
+    if cx.require(ERASE).is_err() {
+        return recall_for_provisioner(cx, id, volume);
+    }
+    Ok(Plan::new(cx).start([Work::Tier(TierWork::Recall { volume, tier: None, abandon, skip_damaged })]))
+}
+
+/// A provisioner repeats its request until the volume is back, and no person looks at the situation first.
+fn recall_for_provisioner<'a>(cx: &'a Context, id: VolumeId, volume: String) -> Result<Plan<'a>> {
+    let refusal = Failure::new(ErrorCode::VOLUME_HELD, format!("volume {volume} cannot be recalled now"))
+        .fix(format!("blockctl volume move --recall {volume}"));
+    let is_recall =
+        |task: &&Task| task.work.kind() == v1::JobKind::Recall && task.work.volumes().contains(&volume);
+    match cx.records.values::<Task>().filter(is_recall).max_by_key(|task| task.id) {
+        Some(task) if !task.state.has_ended() => {
+            Ok(Plan::new(cx).respond(format!("Job {} is recalling volume {volume}", task.id.job())))
+        }
+        _ if cx.records.is_paused() || cx.state.hold(id).is_none() => {
+            Err(refusal.cause("the metadata was restored, so its cold copy may be outdated").into())
+        }
+        Some(task)
+            if task.state != TaskState::Done && cx.now_ms.abs_diff(task.ended_ms) < RECALL_BACKOFF_MS =>
+        {
+            let job = task.id.job();
+            Err(refusal.cause(format!("its last recall, job {job}, has failed or was cancelled")).into())
+        }
+        _ => {
+            let work = TierWork::Recall { volume, tier: None, abandon: false, skip_damaged: false };
+            Ok(Plan::new(cx).start([Work::Tier(work)]))
+        }
+    }
+}

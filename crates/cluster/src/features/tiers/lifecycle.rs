@@ -1,0 +1,154 @@
+//! The calls about lifecycle rules, and their hourly run.
+
+use crate::core::commands::command::Op;
+use crate::core::sessions::in_use::Part;
+use crate::features::backups::context::{Context, Result, check_name};
+use crate::features::backups::plan::Plan;
+use crate::features::volumes::status::snapshot_views;
+use errors::{ErrorCode, Failure};
+use proto::VolumeId;
+use schedule::calendar::HOUR;
+use schema::backups::{Stored, Work};
+use schema::tiers::plan::{Inventory, Step};
+use schema::tiers::{Action, LifecycleStatus, Rule, Tier, TierWork};
+use schema::v1::{self, EventKind};
+
+fn find(cx: &Context, name: &str) -> Result<Stored<Rule>> {
+    let missing = || {
+        Failure::new(ErrorCode::NOT_FOUND, format!("No such rule: {name}"))
+            .fix("blockctl lifecycle rule list")
+    };
+    Ok(cx.records.get(name).ok_or_else(missing)?)
+}
+
+fn enabled(cx: &Context) -> Vec<Stored<Rule>> {
+    cx.records
+        .all::<Rule>()
+        .into_iter()
+        .filter(|rule| rule.value.enabled && rule.value.validate().is_ok())
+        .collect()
+}
+
+pub fn list_lifecycle_rules(cx: &Context, _: v1::ListRequest) -> Result<v1::LifecycleRules> {
+    Ok(v1::LifecycleRules {
+        rules: cx.records.named::<Rule>().map(|(name, rule)| rule.to_api(name)).collect(),
+    })
+}
+
+pub fn set_lifecycle_rule<'a>(cx: &'a Context, request: v1::SetLifecycleRuleRequest) -> Result<Plan<'a>> {
+    let message = request.rule.unwrap_or_default();
+    let name = &message.name;
+    check_name(name)?;
+    let refusal = |cause: &str| {
+        Failure::new(ErrorCode::INVALID_TIER_OR_RULE, format!("rule {name} is not valid"))
+            .cause(cause)
+            .fix("blockctl lifecycle rule set --help")
+    };
+    let rule = Rule::from_api(&message).ok_or_else(|| refusal("its action or its tier is unknown"))?;
+    // This must precede the encoding, which would drop a condition that is not a number.
+    rule.validate().map_err(refusal)?;
+    rule.check_pattern().map_err(|cause| refusal(&cause))?;
+    let plan =
+        Plan::new(cx).report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", rule.describe()));
+    Ok(plan.put(name, &Rule { changed_ms: cx.now_ms, ..rule }))
+}
+
+pub fn enable_lifecycle_rule<'a>(
+    cx: &'a Context,
+    request: v1::EnableLifecycleRuleRequest,
+) -> Result<Plan<'a>> {
+    let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
+    let rule = Rule { enabled, changed_ms: cx.now_ms, ..find(cx, &name)?.value };
+    let verb = if enabled { "Enabled" } else { "Disabled" };
+    Ok(Plan::new(cx).put(&name, &rule).report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
+}
+
+pub fn delete_lifecycle_rule<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+    let name = find(cx, &request.name)?.name;
+    Ok(Plan::new(cx)
+        .delete::<Rule>(&name)
+        .report(EventKind::LifecycleRuleDeleted, format!("Deleted rule {name}")))
+}
+
+/// Returns why a step must not be taken now.
+fn obstacle(cx: &Context, step: &Step) -> Option<String> {
+    match step.action {
+        _ if step.obstacle.is_some() => step.obstacle.clone(),
+        _ if cx.state.is_paused() => Some("the metadata was restored; see blockctl recovery review".into()),
+        _ if !cx.service.clock_is_trusted(cx.state) => {
+            Some("the nodes have not confirmed the leader's clock".into())
+        }
+        _ if !cx.state.is_clock_steady(cx.now_ms) => Some("the clock has jumped within the last hour".into()),
+        _ if step.snapshot.is_some() => {
+            let volume = VolumeId(step.volume_id);
+            let (key, _) = cx.state.snapshot_named(volume, step.snapshot.as_deref()?)?;
+            cx.state.check_unused(volume, Part::Snapshot(key)).is_err().then(|| "it is being read".into())
+        }
+        Action::Move(Tier::Hot | Tier::Warm) => None,
+        Action::Delete if cx.state.settings().trash_ms == 0 => {
+            Some("the cluster has no trash (trash=0)".into())
+        }
+        _ => cx.check_unneeded(VolumeId(step.volume_id)).err().map(|refusal| refusal.failure().message),
+    }
+}
+
+pub fn plan_lifecycle(cx: &Context, request: v1::PlanLifecycleRequest) -> Result<v1::LifecyclePlan> {
+    let rules = match &request.rule {
+        Some(name) => vec![find(cx, name)?],
+        None => enabled(cx),
+    };
+    let steps = cx.inventory().evaluate(
+        &rules,
+        &snapshot_views(cx.state, None),
+        cx.now_ms.saturating_add(request.later_ms),
+    );
+    let steps = steps.iter().map(|step| v1::LifecycleStep { obstacle: obstacle(cx, step), ..step.to_api() });
+    Ok(v1::LifecyclePlan { steps: steps.collect() })
+}
+
+pub fn run_lifecycle<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>> {
+    Ok(Plan::new(cx).start([Work::Tier(TierWork::Lifecycle)]))
+}
+
+/// Deletes an object if the rule asks for that now. The daemon's plan may be old, and the name may have been reused.
+pub fn delete_by_rule<'a>(cx: &'a Context, request: v1::DeleteByRuleRequest) -> Result<Plan<'a>> {
+    let v1::DeleteByRuleRequest { rule, object, .. } = request;
+    let volume =
+        crate::core::calls::lookup::find_volume(cx.state, object.split('@').next().unwrap_or_default())?;
+    let inventory = Inventory {
+        records: cx.records.clone(),
+        volumes: vec![cx.volume(volume)],
+        timeline: cx.state.timeline(),
+    };
+    let steps = inventory.evaluate(&[find(cx, &rule)?], &snapshot_views(cx.state, Some(volume)), cx.now_ms);
+    let is_enabled = enabled(cx).iter().any(|other| other.name == rule);
+    let is_due = |step: &Step| {
+        is_enabled && step.object() == object && step.action == Action::Delete && obstacle(cx, step).is_none()
+    };
+    let changed = || schema::refusal::AdminRefusal::Changed { name: object.clone() };
+    Ok(Plan::new(cx).replace_with(match steps.into_iter().find(is_due).ok_or_else(changed)?.snapshot {
+        None => Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false },
+        Some(name) => {
+            let ((branch, generation), _) = cx.state.snapshot_named(volume, &name).ok_or_else(changed)?;
+            Op::SnapshotDelete { branch, generation, name }
+        }
+    }))
+}
+
+/// Evaluates the rules every hour, and starts a run if they may have something to do.
+pub fn due<'a>(cx: &'a Context) -> Option<Plan<'a>> {
+    let mut rules = enabled(cx);
+    // A changed rule waits for an hour, in which its author can try it with a dry run.
+    let changed_ms = rules.iter().map(|rule| rule.value.changed_ms).max()?;
+    let run_ms = cx.records.value::<LifecycleStatus>("").unwrap_or_default().run_ms;
+    if [changed_ms, run_ms].iter().any(|time| cx.now_ms.abs_diff(*time) < HOUR) {
+        return None;
+    }
+    // The sizes are not known here, so each rule is tried alone and without them. The run asks for the exact steps.
+    rules.iter_mut().for_each(|rule| rule.value.min_bytes = None);
+    let inventory = cx.inventory();
+    let snapshots = snapshot_views(cx.state, None);
+    let mut steps = rules.chunks(1).flat_map(|rule| inventory.evaluate(rule, &snapshots, cx.now_ms));
+    let work = steps.any(|step| obstacle(cx, &step).is_none()).then_some(Work::Tier(TierWork::Lifecycle));
+    Some(Plan::new(cx).put("", &LifecycleStatus { run_ms: cx.now_ms }).start_unless_pending(work))
+}

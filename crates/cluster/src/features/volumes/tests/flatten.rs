@@ -1,0 +1,158 @@
+//! Flatten jobs: preconditions, detaching from the parent, the job history, and delivery of the job to a
+//! session.
+
+use crate::testing::fleet::{Fleet, clone_request, snapshot_request};
+use crate::testing::*;
+use crate::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
+use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse};
+use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
+use schema::refusal::ObjectKind;
+use schema::v1::WaitFor;
+
+const SIZE: u64 = 40 * MIB;
+
+/// Creates a volume `v` and a ready clone `c` of `v@a`. Returns the volume id and branch of each.
+fn volume_with_clone(world: &mut World) -> (VolumeId, BranchId, VolumeId, BranchId) {
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    world.snapshot(v, "a").expect("sealed at once");
+    world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
+    let (c, fork) = world.lookup("c");
+    let a = world.maintenance(fork, 1);
+    let epoch = a.epoch;
+    let placement = a.placement.expect("a placement is pending");
+    world.node(created_op(fork, epoch, placement));
+    world.detach(fork, epoch);
+    (v, b, c, fork)
+}
+fn flatten(volume: VolumeId, branch: BranchId) -> Op {
+    Op::Flatten { volume, branch }
+}
+fn state(world: &World, job: u64) -> JobState {
+    world.state.jobs()[&JobId(job)].state
+}
+
+#[test]
+fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
+    let mut world = World::with_nodes(3);
+    let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
+    let not_a_clone = AdminRefusal::NotAClone { name: "v".into() };
+    assert_eq!(world.admin(Op::Flatten { volume, branch }), Err(not_a_clone));
+    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch }), err_changed("c"));
+    let started = Ok(AdminResponse::JobStarted { job: JobId(1) });
+    assert_eq!(world.admin(flatten(clone_id, fork)), started);
+    assert_eq!(world.admin(flatten(clone_id, fork)), started, "a retry returns the same job");
+    assert_eq!(world.state.running_job(fork), Some(JobId(1)));
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminResponse::Done));
+    let finished = AdminRefusal::JobFinished { name: "j1".into(), state: "cancelled".into() };
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Err(finished));
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(9) }), err_not_found(ObjectKind::Job, "j9"));
+    assert_eq!(world.state.running_job(fork), None);
+    let again = Ok(AdminResponse::JobStarted { job: JobId(2) });
+    assert_eq!(world.admin(flatten(clone_id, fork)), again);
+}
+
+#[test]
+fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
+    let mut world = World::with_nodes(3);
+    let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
+    world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
+    let attachment = world.guest(fork, 2);
+    let epoch = attachment.epoch;
+    let job = JobId(1);
+    let level = Level { branch, generation: Generation(1), size: SIZE };
+    let order = JobAssignment { job, work: JobWork::Flatten };
+    assert_eq!(
+        (attachment.job, attachment.views.parents, attachment.origin),
+        (Some(order), vec![level], Some((branch, Generation(1))))
+    );
+    let linked = |world: &World| world.state.branches()[&fork].parent_linked;
+    for (epoch, job) in [(proto::Epoch(epoch.0 - 1), job), (epoch, JobId(2))] {
+        world.node(Op::DetachParent { branch: fork, epoch, job });
+        assert!(linked(&world), "{epoch} {job}");
+    }
+    // The clone blocks deletion of its parent until it is detached.
+    let delete = delete_op(volume);
+    assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::HasClones { .. })));
+    let MetaResponse::Views { views, .. } = world.node(Op::DetachParent { branch: fork, epoch, job }) else {
+        panic!("no views")
+    };
+    assert!(views.parents.is_empty() && !linked(&world));
+    assert_eq!((state(&world, 1), world.state.running_job(fork)), (JobState::Done, None));
+    let before = world.state.clone();
+    world.node(Op::DetachParent { branch: fork, epoch, job });
+    assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
+    world.admin(delete).expect("no clone reads from the volume any more");
+    assert!(!world.state.branches().contains_key(&branch));
+    // The origin is still reported, because the drives record it permanently.
+    let attachment = world.guest(fork, 2);
+    assert_eq!(
+        (attachment.job, attachment.views.parents, attachment.origin),
+        (None, vec![], Some((branch, Generation(1))))
+    );
+    let not_a_clone = AdminRefusal::NotAClone { name: "c".into() };
+    assert_eq!(world.admin(flatten(clone_id, fork)), Err(not_a_clone));
+}
+
+#[test]
+fn a_job_ends_with_its_volume() {
+    let mut world = World::with_nodes(3);
+    let (_, _, clone_id, fork) = volume_with_clone(&mut world);
+    world.snapshot(clone_id, "x").expect("sealed at once");
+    world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
+    world.admin(rollback_op(clone_id, fork, fork, 1)).expect("detached");
+    assert_eq!(state(&world, 1), JobState::Aborted);
+    let branch = world.state.volumes()[&clone_id].branch;
+    // A job on a branch that is still being created is aborted too.
+    world.admin(Op::Flatten { volume: clone_id, branch }).expect("a clone can be flattened");
+    world.admin(delete_op(clone_id)).expect("detached");
+    assert_eq!((state(&world, 2), world.state.running_job(branch)), (JobState::Aborted, None));
+}
+
+#[test]
+fn the_job_history_is_bounded() {
+    let mut world = World::with_nodes(3);
+    let (_, _, clone_id, fork) = volume_with_clone(&mut world);
+    for job in 1..=300 {
+        world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
+        world.admin(Op::JobCancel { job: JobId(job) }).expect("the job is running");
+    }
+    assert_eq!(world.state.jobs().len(), 256);
+    assert_eq!(world.state.jobs().first_key_value().map(|(j, _)| *j), Some(JobId(45)));
+}
+
+#[test]
+fn a_flatten_job_reaches_a_new_or_an_existing_session() {
+    let (mut fleet, _) = Fleet::with_volume(3, 40);
+    let token = fleet.submit(900, clone_request(None, "c", 5));
+    fleet.run(Span::secs(2));
+    assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
+    fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
+    let branch = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
+    fleet.run(Span::secs(5));
+    assert!(fleet.state.branches()[&branch].session.is_none(), "the clone has no session");
+    fleet.submit(901, snapshot_request("c", "x", 6));
+    fleet.run(Span::secs(1));
+    fleet.job_blocker = Some(JobBlocker::Snapshot { generation: Generation(1) });
+    let flatten = AdminRequest::VolumeFlatten { name: "c".into() };
+    assert_eq!(fleet.admin(flatten.clone()), Ok(AdminResponse::JobStarted { job: JobId(1) }));
+    assert_eq!(fleet.job_states(), [("running".to_owned(), "waiting for a session".to_owned())]);
+    fleet.until("session opened", 10, |fleet| fleet.state.branches()[&branch].session.is_some());
+    fleet.run(Span::secs(2));
+    let (job_state, reason) = fleet.job_states().remove(0);
+    assert_eq!(job_state, "running");
+    assert!(reason.contains("c@x") && reason.contains("delete"), "{reason}");
+    // A guest attaches. The job update is lost, and is sent again because heartbeats do not mention the job.
+    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.guest(1, branch);
+    fleet.updates_lost = true;
+    fleet.job_blocker = None;
+    assert_eq!(fleet.admin(flatten), Ok(AdminResponse::JobStarted { job: JobId(2) }));
+    fleet.run(Span::secs(3));
+    assert!(fleet.state.branches()[&branch].parent_linked);
+    fleet.updates_lost = false;
+    fleet.until("detached from the parent", 5, |fleet| !fleet.state.branches()[&branch].parent_linked);
+    fleet.run(Span::secs(2));
+    assert_eq!(fleet.state.branches().len(), 2);
+    assert_eq!(fleet.job_states().pop(), Some(("done".to_owned(), String::new())));
+    fleet.state.check();
+}

@@ -1,0 +1,205 @@
+//! Rewind histories and the trash give way on a full drive, but only if that helps.
+
+use crate::testing::fleet::{Fleet, Purpose, delete_request, drive};
+use proto::control::{MetaRequest, MetaResponse};
+use proto::limits::EXTENT;
+use proto::message::{Usage, ViewUsage};
+use proto::space::{MeasureRequest, MeasureResult, UsageTotals};
+use proto::{BranchId, NodeId, Span};
+
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+/// The default thresholds of a fake drive, in bytes.
+const FULL: u64 = (95 << 40) / 100;
+const CRITICAL: u64 = (90 << 40) / 100;
+
+/// The space of a volume on the first drive, in bytes.
+#[derive(Clone, Copy)]
+struct Shape {
+    /// The data that only one rewind point references.
+    per_point: u64,
+    /// The data that only the head references.
+    new_data: u64,
+}
+
+const IDLE: Shape = Shape { per_point: MIB, new_data: 0 };
+const DATABASE: Shape = Shape { per_point: 2 * GIB, new_data: 0 };
+
+/// A cluster whose first drive frees and reports space according to the shapes of its volumes.
+struct Site {
+    fleet: Fleet,
+    volumes: Vec<(BranchId, Shape)>,
+    /// The bytes that belong to none of the volumes.
+    other: u64,
+}
+
+impl Site {
+    /// Creates the volumes `v0`, `v1` and so on, with guests and four points each.
+    fn new(shapes: &[Shape]) -> Site {
+        let mut fleet = Fleet::new(3);
+        fleet.set("auto_balance", "off");
+        let mut volumes = Vec::new();
+        for (number, shape) in shapes.iter().enumerate() {
+            let branch = fleet.ready(&format!("v{number}"), 16);
+            fleet.configure(&format!("v{number}"), "rewind=24h").expect("the volume exists");
+            fleet.guest(1, branch);
+            volumes.push((branch, *shape));
+        }
+        fleet.until("four points", 300, |fleet| {
+            volumes.iter().all(|(branch, _)| fleet.state.points_of(*branch).count() == 4)
+        });
+        fleet.idle = volumes.iter().map(|(branch, _)| *branch).collect();
+        Site { fleet, volumes, other: 0 }
+    }
+
+    fn add_trash(&mut self, name: &str, bytes: u64) {
+        let branch = self.fleet.ready(name, 16);
+        self.fleet.admin(delete_request(name, false, false)).expect("the volume is unused");
+        self.volumes.push((branch, Shape { per_point: 0, new_data: bytes }));
+    }
+
+    fn trash(&self) -> Vec<String> {
+        self.fleet.state.trash_views().into_iter().map(|view| view.name).collect()
+    }
+
+    /// Returns the generations of a volume's points.
+    fn points(&self, volume: usize) -> Vec<u32> {
+        self.fleet.state.points_of(self.volumes[volume].0).map(|((_, generation), _)| generation.0).collect()
+    }
+
+    fn stored(&self, (branch, shape): (BranchId, Shape)) -> u64 {
+        let points = self.fleet.state.points_of(branch).count() as u64;
+        if self.fleet.state.is_named(branch) { points * shape.per_point + shape.new_data } else { 0 }
+    }
+
+    fn used(&self) -> u64 {
+        self.other + self.volumes.iter().map(|volume| self.stored(*volume)).sum::<u64>()
+    }
+
+    fn fill_to(&mut self, bytes: u64) {
+        self.other = self.other + bytes - self.used();
+        self.run(2);
+    }
+
+    fn count(&self, request: &MeasureRequest) -> UsageTotals {
+        let (branch, shape) = *self
+            .volumes
+            .iter()
+            .find(|(branch, _)| *branch == request.branch)
+            .expect("only known branches are counted");
+        let extents = |bytes| bytes / EXTENT as u64;
+        let mut usage = Usage { total: extents(self.stored((branch, shape))), ..Usage::default() };
+        usage.head.referenced = extents(shape.per_point + shape.new_data);
+        for ((_, generation), _) in self.fleet.state.points_of(branch) {
+            let exclusive = extents(shape.per_point);
+            if request.retained.contains(generation) {
+                usage.views.push(ViewUsage { generation, referenced: exclusive, exclusive });
+            } else {
+                usage.unreferenced += exclusive;
+            }
+        }
+        let mut totals = UsageTotals::default();
+        totals.add_replica(&usage, request.replicas[0].count_views);
+        totals
+    }
+
+    fn run(&mut self, secs: u64) {
+        for _ in 0..secs {
+            self.fleet.used.insert(NodeId(1), self.used());
+            for (node, request) in std::mem::take(&mut self.fleet.measures) {
+                let measured = MeasureResult { id: request.id, totals: self.count(&request) };
+                self.fleet.send(node, Purpose::Other, MetaRequest::Measured { node, measured });
+            }
+            self.fleet.run(Span::secs(1));
+        }
+    }
+
+    /// Acts as the session of `v0`, and returns whether its write succeeds.
+    fn write(&mut self) -> bool {
+        let branch = self.volumes[0].0;
+        for _ in 0..100 {
+            if self.used() < FULL {
+                return true;
+            }
+            let epoch = self.fleet.state.branches()[&branch].epoch;
+            let request = MetaRequest::NeedSpace { branch, epoch, drives: vec![drive(1)] };
+            let token = self.fleet.send(NodeId(1), Purpose::Other, request);
+            if self.fleet.responses[&token] != MetaResponse::Ok {
+                return false;
+            }
+            self.run(1);
+        }
+        panic!("the write waits for ever");
+    }
+}
+
+#[test]
+fn histories_and_trash_that_free_too_little_are_kept() {
+    // In the second case, the drive would stay above its threshold.
+    for (shape, excess) in [(IDLE, 0), (DATABASE, 20 * GIB)] {
+        let mut site = Site::new(&[IDLE, shape]);
+        site.add_trash("small", MIB);
+        site.fill_to(FULL + excess);
+        assert!(!site.write());
+        assert_eq!([site.points(0), site.points(1)], [[1, 2, 3, 4]; 2]);
+        assert_eq!(site.trash(), ["small"]);
+    }
+}
+
+#[test]
+fn the_volume_that_has_filled_the_drive_gives_way_before_the_waiting_guest() {
+    let scratch = Shape { per_point: GIB, new_data: 500 * GIB };
+    let mut site = Site::new(&[DATABASE, scratch, IDLE]);
+    site.fill_to(FULL + GIB);
+    assert!(site.write());
+    assert_eq!(site.points(1), [3, 4]);
+    assert_eq!(site.points(0), [1, 2, 3, 4]);
+
+    site.fill_to(FULL + 3 * GIB);
+    assert!(site.write());
+    assert!(site.points(1).is_empty());
+    assert_eq!(site.points(0), [2, 3, 4]);
+    assert_eq!(site.points(2), [1, 2, 3, 4]);
+}
+
+#[test]
+fn small_histories_give_way_if_they_free_enough_together() {
+    let small = Shape { per_point: 4 * MIB, new_data: 0 };
+    let negligible = Shape { per_point: MIB / 16, new_data: GIB };
+    let mut site = Site::new(&[negligible, small, small, small]);
+    site.fill_to(FULL + MIB);
+    assert!(site.write());
+    assert_eq!(site.points(0), [1, 2, 3, 4]);
+    assert_eq!((1..=3).map(|volume| site.points(volume).len()).sum::<usize>(), 11);
+}
+
+#[test]
+fn useful_history_gives_way_before_the_trash() {
+    let mut site = Site::new(&[DATABASE, IDLE]);
+    site.add_trash("small", MIB);
+    site.add_trash("large", 40 * GIB);
+    site.fill_to(FULL + 20 * GIB);
+    site.fleet.idle.clear();
+    site.run(70);
+    assert!(site.fleet.health_codes().contains(&"REWIND_AT_RISK".to_owned()));
+    assert_eq!(site.points(0), [1, 2, 3, 4], "a full drive gets no new point, and alone costs no recent one");
+    assert!(site.write());
+    assert!(site.points(0).is_empty());
+    assert_eq!(site.fleet.event_messages(&schema::v1::EventKind::HistoryShortened.to_string()).len(), 4);
+    assert_eq!(site.points(1), [1, 2, 3, 4]);
+    assert_eq!(site.trash(), ["small"]);
+}
+
+#[test]
+fn a_critical_drive_drops_old_history_only_if_that_ends_the_condition() {
+    let mut site = Site::new(&[DATABASE, IDLE]);
+    site.run(3600);
+    // The newest point has been extended, so it is spared.
+    site.fill_to(CRITICAL + 7 * GIB);
+    site.run(60);
+    assert_eq!(site.points(0), [1, 2, 3, 4]);
+    site.fill_to(CRITICAL + 3 * GIB);
+    site.run(400);
+    assert_eq!(site.points(0), [3, 4]);
+    assert_eq!(site.points(1), [1, 2, 3, 4]);
+}

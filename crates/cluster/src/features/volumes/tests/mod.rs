@@ -1,0 +1,11 @@
+//! Tests of volumes.
+
+mod clones;
+mod consolidate;
+mod copies;
+mod flatten;
+mod giving_way;
+mod shrink;
+mod space;
+mod trash;
+mod volume_costs;

@@ -1,0 +1,56 @@
+//! Cluster metadata: nodes, drives, volumes, snapshots, replica placement and sessions.
+//!
+//! [`MetaState`] is the replicated state. It is a function of the Raft log and nothing else, and performs no I/O. The
+//! leader's [`Service`] reads it, and changes it only by proposing commands. The service's own state (heartbeats,
+//! timers, queued requests) is volatile, and a new leader rebuilds it. The I/O layer (`metad`, or the simulator) runs
+//! Raft, stores rows and carries messages, but makes no decisions.
+//!
+//! ```text
+//! request or heartbeat -> Service -> Command -> Raft log -> MetaState::apply -> changed rows
+//!                            ^                                    |
+//!                            +------------- response -------------+
+//! ```
+//!
+//! Guest I/O never passes through this crate. The metadata only decides which session may write a volume,
+//! and which replicas are in-sync; see `docs/internals/consistency.md#the-invariant`.
+//!
+//! # Where to start reading
+//!
+//! 1. [`state`] applies the commands, and [`service`] is the leader's event loop.
+//! 2. [`crate::core`] has the mechanisms that all features share. `core/sessions/session.rs` has the rules on which
+//!    consistency depends.
+//! 3. [`features`] has a folder for each feature, with its commands, the leader's decisions and its tests.
+//!
+//! # Invariants
+//!
+//! - Every chunk that has been created has at least one in-sync member.
+//! - Configuration numbers, epochs and incarnations never decrease.
+//! - The row changes that [`MetaState::apply`] returns are enough to rebuild an identical state.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod core;
+pub mod features;
+pub mod service;
+pub mod state;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use crate::core::branches::rows::{
+    Branch, Class, ClassChange, Drive, Job, JobKind, JobState, Node, Phase, Seal, Session, Snapshot,
+    SnapshotState, Volume,
+};
+pub use crate::core::calls::admin::AdminRequest;
+pub use crate::core::calls::ids::{Caller, Proposal, Token};
+pub use crate::core::commands::answer::{AdminResponse, Outcome, Response};
+pub use crate::core::commands::command::{Command, DecodeError, Op};
+pub use crate::core::commands::total;
+pub use crate::core::membership::settings::{RebuildPace, Setting, Settings};
+pub use crate::core::recovery::Recovery;
+pub use crate::core::tables::{KeyChange, Row, Table};
+pub use crate::features::health::reports::state_dir_check;
+pub use crate::service::{Service, ServiceEffect, ServiceEvent};
+pub use crate::state::MetaState;
+pub use schema::refusal::AdminRefusal;

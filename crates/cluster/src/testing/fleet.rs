@@ -1,0 +1,1015 @@
+//! [`Fleet`]: a control plane with one leader and fake nodes, on simulated time.
+//!
+//! Proposals commit at once, without Raft. The fake nodes hold no data, but send the requests that real
+//! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
+//! seals and finish jobs. Tests inject faults through the public fields.
+
+use crate::core::calls::admin::{SnapshotName, SnapshotSpec};
+use crate::{
+    AdminRefusal, AdminRequest, AdminResponse, Class, Command, MetaState, Op, Proposal, Response, Service,
+    ServiceEffect, ServiceEvent, Token,
+};
+use proto::control::health::{FileSystemSpace, Stall};
+use proto::control::{
+    Attached, ChangeCause, ChunkChange, DriveStatus, JobAssignment, JobBlocker, JobStatus, JobWork,
+    LARGEST_REPLICAS_MAX, MetaRefusal, MetaRequest, MetaResponse, ReplicaSize, SessionKind, SessionSettings,
+    SessionState, SessionStatus, VolumeRef, WatchUpdate,
+};
+use proto::space::MeasureRequest;
+use proto::{
+    BranchId, BranchViews, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, LogIndex, MemberState,
+    MountId, NodeId, ProcessNumber, ReplicaLocation, RequestId, RetentionList, Span, Time,
+};
+use schema::v1::{self, WaitFor};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A session as its node sees it.
+pub struct FakeSession {
+    pub epoch: Epoch,
+    pub kind: SessionKind,
+    pub settings: SessionSettings,
+    pub opened: Time,
+    /// The configurations known to the session, which may lag behind metad's.
+    pub chunks: BTreeMap<ChunkIndex, Configuration>,
+    pub views: BranchViews,
+    pub job: Option<JobAssignment>,
+    pub size: u64,
+    /// The phase that heartbeats report.
+    pub state: SessionState,
+}
+
+/// A node with one drive, or more after [`Fleet::add_further_drive`].
+#[derive(Default)]
+pub struct FakeNode {
+    pub up: bool,
+    /// The process number, incremented at each start.
+    pub process: u64,
+    /// The id of the drive's latest mount.
+    pub last_mount: u64,
+    /// The bytes by which the node's drives have grown.
+    pub added_capacity: u64,
+    pub mounts: Vec<MountId>,
+    /// Peers that this node cannot reach on the data network.
+    pub cut: BTreeSet<NodeId>,
+    /// Whether the node's drive has failed.
+    pub failed: bool,
+    /// Branches that the drive reports as in doubt.
+    pub in_doubt: Vec<BranchId>,
+    /// The branches that the node reports as uncompared.
+    pub uncompared: Vec<BranchId>,
+    pub further_drives: Vec<DriveId>,
+    /// While set, heartbeats omit the node's drives, as if they could not be mounted.
+    pub drives_missing: bool,
+    /// The usage as of the previous heartbeat. Heartbeats report this, so they are always slightly out of date.
+    usage: BTreeMap<DriveId, (u64, Vec<ReplicaSize>)>,
+    pub stalls: Vec<Stall>,
+    pub state_dir: Option<FileSystemSpace>,
+    /// The cost of resyncs to guests that the node reports, and the share in the last schedule that it received.
+    pub rebuild_cost: Option<u16>,
+    pub rebuild_share: Option<u8>,
+    /// The flush latency that the node reports for its first drive.
+    pub flush_latency: Option<Span>,
+    pub sessions: BTreeMap<BranchId, FakeSession>,
+    /// Branches for which the node is assigned to run a maintenance session.
+    pub assigned: BTreeSet<BranchId>,
+    /// The updates of the volumes' limits that the node has received.
+    pub limits: Vec<proto::qos::LimitsUpdate>,
+    /// Watch updates that the node has not processed yet.
+    pub inbox: Vec<WatchUpdate>,
+    /// The number of replicas erased on metad's orders.
+    pub erased: usize,
+    /// The number of retention lists received.
+    pub lists: usize,
+    /// The newest retention list received for each branch.
+    pub kept: BTreeMap<BranchId, RetentionList>,
+    /// The number of view updates received.
+    pub views: usize,
+}
+
+/// The purpose of a node's request, which determines how the node handles the response.
+pub enum Purpose {
+    Attach,
+    Session(BranchId),
+    /// The response is ignored.
+    Other,
+}
+
+/// The leader service, its state, and the fake nodes.
+#[derive(Default)]
+pub struct Fleet {
+    pub state: MetaState,
+    pub service: Service,
+    pub now: Time,
+    pub nodes: BTreeMap<NodeId, FakeNode>,
+    /// All committed commands except ticks, in order.
+    pub log: Vec<Op>,
+    index: u64,
+    token: u64,
+    request: u128,
+    /// Node requests with responses still to be processed.
+    outstanding: BTreeMap<Token, (NodeId, Purpose)>,
+    pub responses: BTreeMap<Token, MetaResponse>,
+    /// Responses to admin requests. `None` means that the service was not the leader.
+    pub admin_responses: BTreeMap<Token, Option<Result<AdminResponse, AdminRefusal>>>,
+    next_heartbeat: Time,
+    /// The maximum number of chunks that a session changes per tick.
+    pub fill: usize,
+    /// The resync progress that every session reports, in bytes.
+    pub moved: u64,
+    /// While set, no stale replica is promoted.
+    pub resync_stalled: bool,
+    /// Bytes used on each node's drive. The default is 1 GiB of 1 TiB.
+    pub used: BTreeMap<NodeId, u64>,
+    /// The number of free replica slots that each drive reports.
+    pub replicas_left: u32,
+    /// The bad blocks that each node's drive reports.
+    pub damage: BTreeMap<NodeId, Vec<proto::control::BadBlockCount>>,
+    /// Proposals fail while this is set.
+    pub no_quorum: bool,
+    /// While set, sessions do not confirm seals.
+    pub seals_stalled: bool,
+    /// The branches whose sessions report that nothing was written.
+    pub idle: BTreeSet<BranchId>,
+    /// The branches whose sessions do not say whether anything was written.
+    pub silent: BTreeSet<BranchId>,
+    /// While set, retention lists and resize and job updates are lost.
+    pub updates_lost: bool,
+    /// While set, sessions do not finish their jobs, and report this reason.
+    pub job_blocker: Option<JobBlocker>,
+    /// How far the nodes' clocks lag behind the leader's.
+    pub behind_ms: u64,
+    /// How far all wall clocks are ahead of the simulated time.
+    pub clock_ahead_ms: u64,
+    /// The bytes in each replica of a branch. If any are set, they determine the drives' usage instead of `used`.
+    pub replica_bytes: BTreeMap<BranchId, u64>,
+    /// Space measurement orders, oldest first. Tests must respond to them; the fake nodes do not.
+    pub measures: Vec<(NodeId, MeasureRequest)>,
+    /// The offset at which every shrink job finds data beyond the new end, if any.
+    pub written: Option<u64>,
+    /// The most work that one command, or one event of the service, has taken.
+    pub longest_step: u64,
+    /// The size in bytes of the largest command.
+    pub largest_command: usize,
+}
+
+/// Returns the id of node `n`'s drive in a [`Fleet`].
+pub fn drive(n: u32) -> DriveId {
+    DriveId(1000 + u64::from(n))
+}
+
+/// The interval between heartbeats.
+pub const HEARTBEAT_INTERVAL: Span = Span::millis(500);
+
+impl Fleet {
+    /// Creates a cluster with nodes 1 to `nodes`, and runs it until they are up.
+    pub fn new(nodes: u32) -> Fleet {
+        Fleet::with_clock(nodes, 0)
+    }
+
+    /// Like [`Fleet::new`], with wall clocks that start at a later date.
+    pub fn with_clock(nodes: u32, clock_ahead_ms: u64) -> Fleet {
+        let mut fleet = Fleet {
+            clock_ahead_ms,
+            now: Time(5_000_000_000),
+            fill: 50,
+            moved: 1 << 10,
+            replicas_left: u32::MAX,
+            ..Fleet::default()
+        };
+        fleet.event(ServiceEvent::BecameLeader);
+        let init = AdminRequest::ClusterInit { cluster: ClusterId(7), name: "c".into() };
+        fleet.admin(init).expect("the cluster is initialized");
+        for n in 1..=nodes {
+            fleet.add(n);
+        }
+        fleet.run(Span::secs(3));
+        fleet
+    }
+
+    /// Creates a cluster with a ready volume `v` of `mib` MiB.
+    pub fn with_volume(nodes: u32, mib: u64) -> (Fleet, BranchId) {
+        let mut fleet = Fleet::new(nodes);
+        let branch = fleet.ready("v", mib);
+        (fleet, branch)
+    }
+
+    /// Like [`Fleet::with_volume`], with a guest attached on node 1.
+    pub fn with_guest(nodes: u32, mib: u64) -> (Fleet, BranchId) {
+        let (mut fleet, branch) = Fleet::with_volume(nodes, mib);
+        fleet.guest(1, branch);
+        (fleet, branch)
+    }
+
+    pub fn node_mut(&mut self, n: u32) -> &mut FakeNode {
+        self.nodes.get_mut(&NodeId(n)).expect("a known node")
+    }
+
+    /// Adds node `n` with its drive, and starts it.
+    pub fn add(&mut self, n: u32) {
+        let add = AdminRequest::NodeAdd {
+            name: format!("node-{n}"),
+            zone: String::new(),
+            address: format!("h{n}:1"),
+            identity: u128::from(n),
+        };
+        self.admin(add).expect("a node joins");
+        let node = NodeId(n);
+        let drive = drive(n);
+        let add = AdminRequest::DriveAdd { node, drive, capacity: 1 << 40, path: "p".into() };
+        self.admin(add).expect("a drive is added");
+        self.nodes.insert(node, FakeNode::default());
+        self.start(n);
+    }
+
+    /// Gives node `n` a second drive. It is not mounted again if the node restarts.
+    pub fn add_second_drive(&mut self, n: u32) {
+        self.add_further_drive(n, DriveId(2000 + u64::from(n)));
+    }
+
+    /// Like [`Fleet::add_second_drive`], with any id.
+    pub fn add_further_drive(&mut self, n: u32, drive: DriveId) {
+        let node = NodeId(n);
+        let capacity = 1 << 40;
+        self.admin(AdminRequest::DriveAdd { node, drive, capacity, path: "q".into() })
+            .expect("a drive is added");
+        let mounts = vec![MountId(1)];
+        let path = "q".into();
+        self.send(
+            node,
+            Purpose::Other,
+            MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas: vec![], path },
+        );
+        self.node_mut(n).further_drives.push(drive);
+    }
+
+    /// Returns the leader's wall clock.
+    pub fn wall_ms(&self) -> u64 {
+        self.now.0 / 1_000_000 + self.clock_ahead_ms
+    }
+
+    /// Starts a new process on node `n`, which mounts its drive and opens a watch. Does nothing if the node
+    /// is running.
+    pub fn start(&mut self, n: u32) {
+        let id = NodeId(n);
+        let node = self.nodes.get_mut(&id).expect("a known node");
+        if node.up {
+            return;
+        }
+        node.up = true;
+        node.process += 1;
+        node.last_mount += 1;
+        node.mounts.push(MountId(node.last_mount));
+        let mounts = node.mounts.clone();
+        let process = ProcessNumber(node.process);
+        let drive = drive(n);
+        let capacity = (1 << 40) + self.nodes[&id].added_capacity;
+        let path = "p".into();
+        let mounted = MetaRequest::DriveMounted { node: id, drive, mounts, capacity, replicas: vec![], path };
+        self.send(id, Purpose::Other, mounted);
+        self.event(ServiceEvent::WatchOpened { node: id, process });
+    }
+
+    /// Crashes node `n`, which loses its sessions. Does nothing if the node is stopped.
+    pub fn kill(&mut self, n: u32) {
+        let id = NodeId(n);
+        let node = self.nodes.get_mut(&id).expect("a known node");
+        if !node.up {
+            return;
+        }
+        node.up = false;
+        node.sessions.clear();
+        node.assigned.clear();
+        self.outstanding.retain(|_, (sender, _)| *sender != id);
+        self.event(ServiceEvent::WatchClosed { node: id });
+    }
+
+    /// Crashes node `n`, runs until it is marked down, and returns the elapsed time.
+    pub fn kill_until_down(&mut self, n: u32, secs: u64) -> Span {
+        self.kill(n);
+        self.until("down", secs, |fleet| fleet.state.node_down(NodeId(n)))
+    }
+
+    /// Feeds `event` to the service, and executes all effects that follow from it.
+    pub fn event(&mut self, event: ServiceEvent) {
+        let mut events = std::collections::VecDeque::from([event]);
+        while let Some(event) = events.pop_front() {
+            let wall = self.wall_ms();
+            let ((), work) =
+                proto::work::Work::measure(|| self.service.handle(self.now, wall, &self.state, event));
+            self.longest_step = self.longest_step.max(work.total());
+            let mut applied = false;
+            while let Some(effect) = self.service.poll() {
+                match effect {
+                    ServiceEffect::Propose { proposal, command } => {
+                        let outcome = self.commit(proposal, &command);
+                        applied |= matches!(outcome, ServiceEvent::Applied { .. });
+                        events.push_back(outcome);
+                    }
+                    ServiceEffect::RespondToNode { token, response } => {
+                        drop(self.responses.insert(token, response))
+                    }
+                    ServiceEffect::RespondToAdmin { token, response } => {
+                        drop(self.admin_responses.insert(token, response))
+                    }
+                    ServiceEffect::Push { node, update } => self.deliver(node, update),
+                }
+            }
+            if applied {
+                events.push_back(ServiceEvent::StateChanged);
+            }
+        }
+    }
+
+    pub fn commit(&mut self, proposal: Proposal, command: &Command) -> ServiceEvent {
+        if self.no_quorum {
+            return ServiceEvent::ProposalFailed { proposal };
+        }
+        self.index += 1;
+        if command.op != Op::Tick {
+            self.log.push(command.op.clone());
+        }
+        let index = LogIndex(self.index);
+        let (response, work) = proto::work::Work::measure(|| self.state.apply(index, command).response);
+        self.longest_step = self.longest_step.max(work.total());
+        self.largest_command = self.largest_command.max(command.encode().len());
+        assert!(
+            !matches!(response, Response::Admin(Err(AdminRefusal::PlacementOutdated))),
+            "the leader must plan valid placements"
+        );
+        ServiceEvent::Applied { proposal, index, response }
+    }
+
+    fn next_token(&mut self) -> Token {
+        self.token += 1;
+        Token(self.token)
+    }
+
+    /// Submits an admin request that may have to wait. The response appears in `admin_responses` under the
+    /// returned token.
+    pub fn submit(&mut self, id: u128, request: AdminRequest) -> Token {
+        let token = self.next_token();
+        self.event(ServiceEvent::Admin { token, id: Some(RequestId(id)), request });
+        token
+    }
+
+    /// Submits an admin request and returns the response. Panics if the response is not immediate.
+    pub fn admin(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
+        let token = self.next_token();
+        self.request += 1;
+        let id = Some(RequestId(self.request));
+        self.event(ServiceEvent::Admin { token, id, request });
+        self.admin_responses.remove(&token).expect("answered at once").expect("this is the leader")
+    }
+
+    /// Submits an admin request as part of the dry run `run`, and returns the response. Panics if the
+    /// state changes.
+    pub fn dry_run(&mut self, run: u128, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
+        let token = self.next_token();
+        let before = self.state.clone();
+        let id = Some(RequestId(token.0.into()));
+        self.event(ServiceEvent::DryRun { token, run: RequestId(run), id, request });
+        let response = self.response(token, 5);
+        assert!(self.state == before, "a dry run changes nothing");
+        response
+    }
+
+    /// Runs until the request with this token has a response, and returns it.
+    pub fn response(&mut self, token: Token, secs: u64) -> Result<AdminResponse, AdminRefusal> {
+        self.until("answered", secs, |fleet| fleet.admin_responses.contains_key(&token));
+        self.admin_responses.remove(&token).expect("answered").expect("this is the leader")
+    }
+
+    /// Like [`Fleet::admin`], for a request that waits for the next heartbeats.
+    pub fn admin_delayed(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
+        self.request += 1;
+        let token = self.submit(self.request, request);
+        self.response(token, 2)
+    }
+
+    /// Submits a request from node `from`.
+    pub fn send(&mut self, from: NodeId, purpose: Purpose, request: MetaRequest) -> Token {
+        let token = self.next_token();
+        self.outstanding.insert(token, (from, purpose));
+        self.event(ServiceEvent::Node { from, token, request });
+        token
+    }
+
+    fn deliver(&mut self, id: NodeId, update: WatchUpdate) {
+        if let WatchUpdate::Measure(order) = &update {
+            self.measures.push((id, order.clone()));
+        }
+        let node = self.nodes.get_mut(&id).expect("pushed to a known node");
+        match &update {
+            WatchUpdate::RebuildSchedule(schedule) => node.rebuild_share = Some(schedule.share_percent),
+            WatchUpdate::Limits(update) => node.limits.push(update.clone()),
+            WatchUpdate::Assigned(branches) => node.assigned = branches.iter().copied().collect(),
+            WatchUpdate::Fenced { branch, epoch } => {
+                node.sessions.retain(|b, s| b != branch || s.epoch >= *epoch)
+            }
+            _ => {}
+        }
+        node.inbox.push(update);
+    }
+
+    pub fn attach(&mut self, n: u32, branch: BranchId, kind: SessionKind, force: bool) -> Token {
+        self.request += 1;
+        let node = NodeId(n);
+        let request = MetaRequest::Attach {
+            keys: None,
+            shard: None,
+            request: RequestId(self.request),
+            volume: VolumeRef::Branch(branch),
+            node,
+            process: ProcessNumber(self.nodes[&node].process),
+            kind,
+            force,
+            resume_epoch: None,
+        };
+        let token = self.send(node, Purpose::Attach, request);
+        self.process_responses(false);
+        token
+    }
+
+    /// Attaches a guest on node `n`. Panics if the attach is refused.
+    pub fn guest(&mut self, n: u32, branch: BranchId) {
+        self.attach(n, branch, SessionKind::Guest, false);
+        assert!(self.nodes[&NodeId(n)].sessions.contains_key(&branch), "attached");
+    }
+
+    /// Tries to attach a guest on node `n`, and returns the refusal, if any.
+    pub fn try_guest(&mut self, n: u32, branch: BranchId) -> Option<MetaRefusal> {
+        let token = self.attach(n, branch, SessionKind::Guest, false);
+        match self.responses.remove(&token) {
+            Some(MetaResponse::Refused(r)) => Some(r),
+            _ => None,
+        }
+    }
+
+    /// Lets the nodes process their responses. Unless `all` is set, refusals are left for the test to
+    /// inspect.
+    fn process_responses(&mut self, all: bool) {
+        let tokens: Vec<Token> =
+            self.outstanding.keys().copied().filter(|t| self.responses.contains_key(t)).collect();
+        for token in tokens {
+            let (id, purpose) = self.outstanding.remove(&token).expect("listed above");
+            let refused = matches!(self.responses[&token], MetaResponse::Refused(_));
+            let keep = refused && !all;
+            let response = if keep { continue } else { self.responses.remove(&token).expect("listed above") };
+            let node = self.nodes.get_mut(&id).expect("a known node");
+            match (purpose, response) {
+                (Purpose::Attach, MetaResponse::Attached(a)) => self.opened(id, &a),
+                (Purpose::Session(branch), MetaResponse::Configurations { epoch, chunks, settings, .. }) => {
+                    if let Some(s) = node.sessions.get_mut(&branch) {
+                        s.settings = settings;
+                        s.chunks.extend(chunks);
+                        if s.epoch != epoch {
+                            node.sessions.remove(&branch);
+                        }
+                    }
+                }
+                (Purpose::Session(branch), MetaResponse::Views { views, .. }) => {
+                    if let Some(s) = node.sessions.get_mut(&branch) {
+                        s.views = views;
+                    }
+                }
+                (Purpose::Session(branch), MetaResponse::Job { job, geometry, .. }) => {
+                    if let Some(s) = node.sessions.get_mut(&branch) {
+                        s.job = job;
+                        s.size = geometry.size;
+                    }
+                }
+                (Purpose::Session(branch), MetaResponse::Created { configurations, placement }) => {
+                    if let Some(s) = node.sessions.get_mut(&branch) {
+                        s.chunks.extend(configurations);
+                        let epoch = s.epoch;
+                        if let Some(placement) = placement {
+                            self.created(id, branch, epoch, placement);
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn opened(&mut self, id: NodeId, a: &Attached) {
+        let session = FakeSession {
+            epoch: a.epoch,
+            kind: a.kind,
+            settings: a.settings,
+            opened: self.now,
+            chunks: (0..).map(ChunkIndex).zip(a.configurations()).collect(),
+            views: a.views.clone(),
+            job: a.job,
+            size: a.geometry.size,
+            state: SessionState::Serving,
+        };
+        self.nodes.get_mut(&id).expect("a known node").sessions.insert(a.branch, session);
+        if let Some(placement) = a.placement {
+            self.created(id, a.branch, a.epoch, placement);
+        }
+    }
+
+    fn is_served(&self, d: DriveId) -> bool {
+        self.nodes
+            .iter()
+            .any(|(n, peer)| (drive(n.0) == d || peer.further_drives.contains(&d)) && peer.up && !peer.failed)
+    }
+
+    /// Reports the next window of a placement as created, listing the drives that are unavailable as failed.
+    fn created(&mut self, id: NodeId, branch: BranchId, epoch: Epoch, placement: u32) {
+        let session = &self.nodes[&id].sessions[&branch];
+        // The session does not know the chunks of a growth before it has reported them.
+        let created = session.chunks.values().take_while(|c| c.number.0 > 0).count();
+        let first = u32::try_from(created).expect("chunk indexes are 32 bits");
+        let chunks = first..first + proto::limits::CREATION_WINDOW;
+        let used: BTreeSet<DriveId> = session
+            .chunks
+            .range(ChunkIndex(chunks.start)..ChunkIndex(chunks.end))
+            .map(|(_, c)| c)
+            .filter(|c| c.number.0 == 0)
+            .flat_map(|c| c.members.iter().map(|m| m.location.drive))
+            .collect();
+        let failed = used.into_iter().filter(|d| !self.is_served(*d)).collect();
+        self.send(
+            id,
+            Purpose::Session(branch),
+            MetaRequest::Created { branch, epoch, placement, chunks, failed },
+        );
+    }
+
+    /// Runs one tick of a node.
+    fn tick_node(&mut self, id: NodeId) {
+        self.process_updates(id);
+        self.process_responses(true);
+        self.run_sessions(id);
+    }
+
+    fn process_updates(&mut self, id: NodeId) {
+        let inbox: Vec<WatchUpdate> = self.node_mut(id.0).inbox.drain(..).collect();
+        for update in inbox {
+            match update {
+                WatchUpdate::SessionCreated(a) => self.opened(id, &a),
+                WatchUpdate::ChunksChanged { branch, chunks } => {
+                    if let Some(epoch) = self.nodes[&id].sessions.get(&branch).map(|s| s.epoch) {
+                        let request = MetaRequest::Chunks { branch, epoch, chunks };
+                        self.send(id, Purpose::Session(branch), request);
+                    }
+                }
+                WatchUpdate::Delete { drive, replicas, .. } => {
+                    self.node_mut(id.0).erased += replicas.len();
+                    self.send(id, Purpose::Other, MetaRequest::Deleted { drive, replicas });
+                }
+                WatchUpdate::Views { branch, views } => {
+                    let node = self.node_mut(id.0);
+                    node.views += 1;
+                    if let Some(s) = node.sessions.get_mut(&branch).filter(|s| s.views.index < views.index) {
+                        s.views = views;
+                    }
+                }
+                WatchUpdate::Resized { branch, geometry, placement, .. } if !self.updates_lost => {
+                    let chunks: Vec<(ChunkIndex, Configuration)> =
+                        self.state.chunks(branch).into_iter().flat_map(|c| c.iter()).collect();
+                    let Some(s) = self.node_mut(id.0).sessions.get_mut(&branch) else {
+                        continue;
+                    };
+                    let grew = geometry.size > s.size;
+                    s.size = geometry.size;
+                    s.chunks.extend(chunks);
+                    let epoch = s.epoch;
+                    if let Some(placement) = placement.filter(|_| grew) {
+                        self.created(id, branch, epoch, placement);
+                    }
+                }
+                WatchUpdate::IdleQuery { minute_ms, points } => {
+                    for (branch, point) in points {
+                        if let Some(&FakeSession { epoch, .. }) = self.nodes[&id].sessions.get(&branch)
+                            && !self.silent.contains(&branch)
+                        {
+                            let is_unchanged = self.idle.contains(&branch);
+                            let report =
+                                MetaRequest::IdleReport { branch, epoch, minute_ms, point, is_unchanged };
+                            self.send(id, Purpose::Other, report);
+                        }
+                    }
+                }
+                WatchUpdate::Job { branch, job, .. } if !self.updates_lost => {
+                    if let Some(s) = self.node_mut(id.0).sessions.get_mut(&branch) {
+                        s.job = job;
+                    }
+                }
+                WatchUpdate::Retention { drive, lists } if !self.updates_lost => self.keep(id, drive, lists),
+                _ => {}
+            }
+        }
+    }
+
+    /// Opens assigned maintenance sessions, closes unassigned ones, and lets each session do its pending
+    /// work.
+    fn run_sessions(&mut self, id: NodeId) {
+        let assigned = self.nodes[&id].assigned.clone();
+        let wanted: Vec<BranchId> =
+            assigned.iter().filter(|b| !self.nodes[&id].sessions.contains_key(b)).copied().collect();
+        for branch in wanted {
+            self.attach(id.0, branch, SessionKind::Maintenance, false);
+        }
+        self.process_responses(true);
+        let held: Vec<BranchId> = self.nodes[&id].sessions.keys().copied().collect();
+        for branch in held {
+            let s = &self.nodes[&id].sessions[&branch];
+            let epoch = s.epoch;
+            if s.kind == SessionKind::Maintenance && !assigned.contains(&branch) {
+                self.node_mut(id.0).sessions.remove(&branch);
+                self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
+                continue;
+            }
+            if let Some(JobAssignment { job, work }) = s.job.filter(|_| self.job_blocker.is_none()) {
+                let request = match work {
+                    JobWork::Flatten | JobWork::Consolidate { .. } => {
+                        MetaRequest::Flattened { branch, epoch, job }
+                    }
+                    JobWork::Shrink { .. } => {
+                        assert_eq!(s.kind, SessionKind::Maintenance, "no guest is attached during a shrink");
+                        MetaRequest::Shrunk { branch, epoch, job, last_written: self.written }
+                    }
+                };
+                self.send(id, Purpose::Session(branch), request);
+                self.process_responses(true);
+                if !self.nodes[&id].sessions.contains_key(&branch) {
+                    continue;
+                }
+            }
+            let s = &self.nodes[&id].sessions[&branch];
+            if let Some(seal) = s.views.sealing.filter(|_| !self.seals_stalled) {
+                let generation = seal.generation;
+                self.send(id, Purpose::Session(branch), MetaRequest::Sealed { branch, epoch, generation });
+                self.process_responses(true);
+                // The completed seal may have unblocked another request, which ended this session.
+                if !self.nodes[&id].sessions.contains_key(&branch) {
+                    continue;
+                }
+            }
+            let changes = self.session_changes(id, branch);
+            let s = &self.nodes[&id].sessions[&branch];
+            let idle = changes.is_empty() && self.now.since(s.opened) >= Span::secs(1);
+            if s.kind == SessionKind::Maintenance && !s.views.has_volume && idle {
+                // A session on a branch that no volume points to ends when it has no work. Other maintenance
+                // sessions end when they are unassigned.
+                self.node_mut(id.0).sessions.remove(&branch);
+                self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
+                continue;
+            }
+            if !changes.is_empty() {
+                self.send(id, Purpose::Session(branch), MetaRequest::Propose { branch, epoch, changes });
+                self.process_responses(true);
+            }
+        }
+    }
+
+    /// Stores and acknowledges retention lists.
+    fn keep(&mut self, id: NodeId, drive: DriveId, lists: Vec<RetentionList>) {
+        for list in lists {
+            assert!(list.is_valid());
+            let node = self.node_mut(id.0);
+            node.lists += 1;
+            let branch = list.branch;
+            let index = list.index;
+            if node.kept.get(&branch).is_none_or(|l| l.index < index) {
+                node.kept.insert(branch, list);
+            }
+            self.send(id, Purpose::Other, MetaRequest::RetentionStored { drive, branch, index });
+        }
+    }
+
+    /// Returns whether a stale replica at `location` can be resynced.
+    fn can_resync(&self, location: ReplicaLocation) -> bool {
+        let full = self.used.get(&location.node).is_some_and(|u| *u == 1 << 40);
+        self.is_served(location.drive) && !self.resync_stalled && !full
+    }
+
+    /// Returns the membership changes that the session would propose now, at most one per chunk.
+    fn session_changes(&self, id: NodeId, branch: BranchId) -> Vec<ChunkChange> {
+        let s = &self.nodes[&id].sessions[&branch];
+        let mut changes = Vec::new();
+        for (chunk, c) in s.chunks.iter().filter(|(_, c)| c.number.0 > 0) {
+            let mut members = c.members.to_vec();
+            let in_sync = members.iter().filter(|m| m.state == MemberState::InSync).count();
+            let alive = members.iter().any(|m| m.in_sync() && self.is_served(m.location.drive));
+            let unreachable = members.iter().position(|m| m.in_sync() && !self.is_served(m.location.drive));
+            let leaving = members.iter().position(|m| m.state == MemberState::Leaving);
+            let stale =
+                members.iter().position(|m| m.state == MemberState::Stale && self.can_resync(m.location));
+            let (cause, only_if_down) = match (unreachable, leaving, stale) {
+                (Some(i), ..) if alive => {
+                    members[i].state = MemberState::Stale;
+                    (ChangeCause::Disconnected, vec![members[i].location.drive])
+                }
+                (_, Some(i), _) if in_sync >= usize::from(s.settings.copies) => {
+                    members.remove(i);
+                    (ChangeCause::Removed, vec![])
+                }
+                (_, _, Some(i)) if alive => {
+                    members[i].state = MemberState::InSync;
+                    (ChangeCause::Promoted(1), vec![])
+                }
+                _ => continue,
+            };
+            changes.push(ChunkChange { chunk: *chunk, from: c.number, members, cause, only_if_down });
+            if changes.len() == self.fill {
+                break;
+            }
+        }
+        changes
+    }
+
+    /// Computes a drive's usage and its largest replicas from `replica_bytes`. A replica takes its space from the
+    /// end of its resync until it is erased.
+    pub fn usage_of(&self, drive: DriveId) -> Option<(u64, Vec<ReplicaSize>)> {
+        self.replica_bytes.first_key_value()?;
+        let garbage = self.state.garbage(drive, usize::MAX).into_iter().map(|r| (r.branch, r.chunk));
+        let members = self.replica_bytes.keys().flat_map(|branch| {
+            let chunks = self.state.chunks(*branch).into_iter().flat_map(|chunks| chunks.iter());
+            chunks
+                .filter(|(_, c)| c.in_sync().any(|m| m.location.drive == drive))
+                .map(|(chunk, _)| (*branch, chunk))
+        });
+        let size =
+            |(branch, chunk)| Some(ReplicaSize { branch, chunk, bytes: *self.replica_bytes.get(&branch)? });
+        let mut sizes: Vec<ReplicaSize> = members.chain(garbage).filter_map(size).collect();
+        let used = sizes.iter().map(|size| size.bytes).sum();
+        sizes.sort_by_key(|size| std::cmp::Reverse(size.bytes));
+        sizes.truncate(LARGEST_REPLICAS_MAX);
+        Some((used, sizes))
+    }
+
+    fn heartbeat(&mut self, id: NodeId) {
+        let node = &self.nodes[&id];
+        let reachable = self
+            .nodes
+            .iter()
+            .filter(|(n, peer)| **n != id && peer.up && !node.cut.contains(n) && !peer.cut.contains(&id))
+            .map(|(n, _)| *n)
+            .collect();
+        let status = |(b, s): (&BranchId, &FakeSession)| SessionStatus {
+            job: s.job.map(|o| JobStatus { job: o.job, done: 3, total: 9, blocker: self.job_blocker }),
+            size: s.size,
+            settings_revision: s.settings.revision,
+            branch: *b,
+            epoch: s.epoch,
+            kind: s.kind,
+            state: s.state,
+            generation: s.views.sealing.map_or(s.views.head, |seal| seal.generation),
+            resync_left: 1 << 20,
+            resync_moved: self.moved,
+            resync_rate: 1 << 10,
+            degraded_chunks: 0,
+            waiting: None,
+        };
+        let sessions = node.sessions.iter().map(status).collect();
+        let first = DriveStatus {
+            drive: drive(id.0),
+            failed: node.failed,
+            serving: !node.failed,
+            capacity: (1 << 40) + node.added_capacity,
+            used: self.used.get(&id).copied().unwrap_or(1 << 30),
+            grown_by: 0,
+            free_replica_slots: self.replicas_left,
+            path: "p".into(),
+            in_doubt: node.in_doubt.clone(),
+            uncompared: node.uncompared.clone(),
+            bad_blocks: self.damage.get(&id).cloned().unwrap_or_default(),
+            damage: Default::default(),
+            scrub_percent: 0,
+            largest: Vec::new(),
+        };
+        let further = node.further_drives.iter().map(|&drive| DriveStatus { drive, ..first.clone() });
+        let mut drives: Vec<DriveStatus> =
+            [first.clone()].into_iter().chain(further).filter(|_| !node.drives_missing).collect();
+        let stalls = node.stalls.clone();
+        let state_dir = node.state_dir;
+        let rebuild_cost = node.rebuild_cost;
+        let process = ProcessNumber(node.process);
+        for status in drives.iter_mut() {
+            if let Some(usage) = self.usage_of(status.drive) {
+                (status.used, status.largest) =
+                    self.node_mut(id.0).usage.insert(status.drive, usage).unwrap_or_default();
+            }
+        }
+        let wall_ms = self.wall_ms().saturating_sub(self.behind_ms);
+        self.event(ServiceEvent::Clock { node: id, wall_ms });
+        let heartbeat = MetaRequest::Heartbeat {
+            node: id,
+            process,
+            drives,
+            reachable,
+            sessions,
+            stalls,
+            state_dir,
+            rebuild_cost,
+            flush_latencies: Vec::from_iter(
+                self.nodes[&id].flush_latency.map(|latency| (first.drive, latency)),
+            ),
+        };
+        self.send(id, Purpose::Other, heartbeat);
+    }
+
+    /// Advances time by `span` in ticks of 100 ms, running the service's timers, the heartbeats and the
+    /// nodes.
+    pub fn run(&mut self, span: Span) {
+        let end = self.now + span;
+        while self.now < end {
+            self.now = self.now + Span::millis(100);
+            if self.service.next_wake() <= self.now {
+                self.event(ServiceEvent::Wake);
+            }
+            let up: Vec<NodeId> = self.nodes.iter().filter(|(_, n)| n.up).map(|(n, _)| *n).collect();
+            let heartbeat = self.now >= self.next_heartbeat;
+            for id in up {
+                if heartbeat {
+                    self.heartbeat(id);
+                }
+                self.tick_node(id);
+            }
+            if heartbeat {
+                self.next_heartbeat = self.now + HEARTBEAT_INTERVAL;
+            }
+        }
+    }
+
+    /// Runs until `holds` returns true, and returns the elapsed time. Panics after `secs` simulated seconds.
+    pub fn until(&mut self, condition: &str, secs: u64, holds: impl Fn(&Fleet) -> bool) -> Span {
+        let start = self.now;
+        while !holds(self) {
+            if self.now.since(start) >= Span::secs(secs) {
+                let last: Vec<&Op> = self.log.iter().rev().take(8).collect();
+                panic!("not within {secs} s: {condition}; last: {last:?}; {:?}", self.state.branches());
+            }
+            self.run(Span::millis(100));
+        }
+        self.now.since(start)
+    }
+
+    /// Starts creating a volume of `mib` MiB with 16 MiB chunks.
+    pub fn create(&mut self, name: &str, mib: u64) -> BranchId {
+        let create = create_request(name, mib << 20, Some(24), Class::default().copies);
+        self.admin(create).expect("a volume is created");
+        self.state.volume_named(name).expect("the object exists").1.branch
+    }
+
+    /// Creates a volume, and runs until it is ready and its maintenance session has ended.
+    pub fn ready(&mut self, name: &str, mib: u64) -> BranchId {
+        let branch = self.create(name, mib);
+        self.until("volume ready", 20, |fleet| fleet.has_reached(name, WaitFor::Ready));
+        self.settle(20);
+        branch
+    }
+
+    /// Runs until no branch is assigned and all maintenance sessions have ended.
+    pub fn settle(&mut self, secs: u64) {
+        let settled =
+            |b: &crate::Branch| b.assigned.is_none() && (b.session.is_none() || b.guest().is_some());
+        self.until("settled", secs, |fleet| fleet.state.branches().values().all(settled));
+    }
+
+    /// Returns whether the volume is ready, for `WaitFor::Ready`, or healthy, for any other condition.
+    pub fn has_reached(&self, name: &str, wanted: WaitFor) -> bool {
+        let branch = self.state.volume_named(name).map(|(_, v)| v.branch);
+        match wanted {
+            WaitFor::Ready => branch.is_some_and(|b| self.state.branches()[&b].pending_placement().is_none()),
+            _ => branch.is_some_and(|b| self.state.is_healthy(b)),
+        }
+    }
+
+    /// Runs until the named volume is healthy. Panics after `secs` simulated seconds.
+    pub fn until_healthy(&mut self, name: &str, secs: u64) {
+        self.until("healthy", secs, |fleet| fleet.has_reached(name, WaitFor::Healthy));
+    }
+
+    /// Runs for `secs` simulated seconds, and asserts that no command is committed.
+    #[track_caller]
+    pub fn assert_idle(&mut self, secs: u64) {
+        let before = self.log.len();
+        self.run(Span::secs(secs));
+        assert_eq!(&self.log[before..], &[][..], "an idle cluster proposes nothing");
+    }
+
+    /// Simulates an election: the service loses its volatile state and leads again.
+    pub fn change_leader(&mut self) {
+        self.event(ServiceEvent::LostLeader);
+        self.event(ServiceEvent::BecameLeader);
+    }
+
+    /// Simulates a restart of all metads: the service forgets everything, including the uptime that it has counted.
+    pub fn restart_metads(&mut self) {
+        self.service = Service::new();
+        self.event(ServiceEvent::BecameLeader);
+        let running = self.nodes.iter().filter(|(_, node)| node.up);
+        for (node, process) in
+            running.map(|(id, node)| (*id, ProcessNumber(node.process))).collect::<Vec<_>>()
+        {
+            self.event(ServiceEvent::WatchOpened { node, process });
+        }
+    }
+
+    pub fn health_codes(&mut self) -> Vec<String> {
+        self.status().checks.into_iter().map(|check| check.code).collect()
+    }
+
+    /// Returns the messages of the events of one kind.
+    pub fn event_messages(&self, kind: &str) -> Vec<String> {
+        let events = self
+            .state
+            .events()
+            .values()
+            .filter(|event| schema::v1::EventKind::from(&event.kind).to_string() == kind);
+        events.map(|event| event.kind.to_string()).collect()
+    }
+
+    /// Changes a cluster setting.
+    pub fn set(&mut self, key: &str, value: &str) {
+        self.admin(AdminRequest::SettingSet { key: key.into(), value: value.into() }).expect("in range");
+    }
+
+    /// Returns the number of committed commands that placed new replicas of existing chunks.
+    pub fn placements(&self) -> usize {
+        self.log.iter().filter(|op| matches!(op, Op::Place { .. })).count()
+    }
+
+    pub fn status(&mut self) -> v1::ClusterStatus {
+        match self.admin(AdminRequest::ClusterStatus) {
+            Ok(AdminResponse::Cluster(view)) => *view,
+            other => panic!("expected the cluster status: {other:?}"),
+        }
+    }
+
+    /// Returns the state of each job, and the reason why it is waiting or has failed.
+    pub fn job_states(&mut self) -> Vec<(String, String)> {
+        match self.admin(AdminRequest::JobList) {
+            Ok(AdminResponse::Jobs(all)) => {
+                all.into_iter().map(|job| (job.state().to_string(), job.problem)).collect()
+            }
+            other => panic!("expected a job list: {other:?}"),
+        }
+    }
+
+    pub fn show(&mut self, name: &str) -> v1::Volume {
+        match self.admin(AdminRequest::VolumeShow { name: name.into() }) {
+            Ok(AdminResponse::Volume(v)) => *v,
+            other => panic!("not a volume: {other:?}"),
+        }
+    }
+
+    /// Returns the number of replicas of `branch` on node `n`, in any state.
+    pub fn replicas_on_node(&self, branch: BranchId, n: u32) -> usize {
+        let Some(chunks) = self.state.chunks(branch) else { return 0 };
+        chunks.iter().filter(|(_, c)| c.member(drive(n)).is_some()).count()
+    }
+}
+
+/// Builds a request to clone volume `v`, or one of its snapshots, with default options.
+pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminRequest {
+    let source = "v".into();
+    let snapshot = snapshot.map(Into::into);
+    let name = name.into();
+    AdminRequest::VolumeClone {
+        source,
+        snapshot,
+        name,
+        size: None,
+        class: None,
+        prefer: None,
+        id,
+        config: Default::default(),
+    }
+}
+
+/// Builds a request to delete a volume with its snapshots.
+pub fn delete_request(name: &str, skip_trash: bool, allow_clones: bool) -> AdminRequest {
+    AdminRequest::VolumeDelete {
+        name: name.into(),
+        force: None,
+        with_snapshots: true,
+        skip_trash,
+        allow_clones,
+    }
+}
+
+/// Builds a request to create a volume of `size` bytes with `copies` replicas.
+pub fn create_request(name: &str, size: u64, chunk_shift: Option<u8>, copies: u8) -> AdminRequest {
+    let class = Class::of_copies(copies);
+    AdminRequest::VolumeCreate {
+        name: name.into(),
+        size,
+        chunk_shift,
+        class,
+        prefer: None,
+        config: Default::default(),
+    }
+}
+
+/// Builds a request for the snapshot `volume@snapshot`, with the given snapshot id.
+pub fn snapshot_request(volume: &str, snapshot: &str, id: u128) -> AdminRequest {
+    let name = SnapshotName { volume: volume.into(), snapshot: snapshot.into() };
+    let items = vec![SnapshotSpec { name, id }];
+    AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
+}
