@@ -1,11 +1,12 @@
 //! Assembles a metad from its parts, serves its gRPC services and shuts it down.
 
 use crate::access::gate::admission::Gate;
-use crate::access::issuer::Issuer;
 use crate::access::port;
 use crate::access::upstream::{Advertised, Upstream};
 use crate::config::Config;
 use crate::driver::Driver;
+use crate::features::access::issuer::Issuer;
+use crate::features::keys::file::KeyFile;
 use crate::monitoring::Observer;
 use crate::raft::database::Db;
 use crate::raft::election::Elections;
@@ -119,7 +120,7 @@ impl Metad {
             address: own.address,
             dashboard: own.dashboard,
             observer: observer.clone(),
-            keys: Arc::new(crate::keys::file::KeyFile::new(config.key_file.clone())),
+            keys: Arc::new(KeyFile::new(config.key_file.clone())),
             raft: raft.clone(),
             leadership: leadership.clone(),
             transport: transport.clone(),
@@ -160,8 +161,8 @@ impl Metad {
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
         tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone()));
-        tokio::spawn(crate::monitoring::diagnosis::run(self.running.members.clone()));
-        tokio::spawn(crate::monitoring::growth::run(self.running.members.clone()));
+        tokio::spawn(crate::features::health::diagnosis::run(self.running.members.clone()));
+        tokio::spawn(crate::features::volumes::growth::run(self.running.members.clone()));
         tokio::spawn(crate::versions::run(self.running.members.clone()));
         let (drained, drain) = tokio::sync::oneshot::channel();
         let follow = self.follow;
@@ -177,9 +178,9 @@ impl Metad {
             let _ = drained.send(());
         };
         let voters = tokio::spawn(crate::voters::run(self.running.members.clone(), self.node.driver.clone()));
-        let key_checks = tokio::spawn(crate::keys::run(self.running.members.clone()));
-        let procedures = tokio::spawn(crate::procedures::runner::run(self.cluster.clone()));
-        let hardware = tokio::spawn(crate::procedures::drives::follow_hardware(self.cluster));
+        let key_checks = tokio::spawn(crate::features::keys::run(self.running.members.clone()));
+        let procedures = tokio::spawn(crate::features::hosts::runner::run(self.cluster.clone()));
+        let hardware = tokio::spawn(crate::features::hosts::drives::follow_hardware(self.cluster));
         let server = serve_port(listener, self.running, self.node, self.peers, stop);
         let drain_timeout = async move {
             // Watch streams never end by themselves, so a graceful shutdown needs a deadline.

@@ -2,13 +2,9 @@
 //!
 //! 1. [`port`] accepts TCP connections, performs the TLS handshake, and limits unknown clients.
 //! 2. [`gate`] checks each request against the [`roster`], so a revocation also affects open connections.
-//! 3. [`issuer`] is the certificate authority, which runs on the leader.
-//! 4. [`upstream`] is this metad as a client of the leader: it forwards local requests and renews the certificate.
-//! 5. [`login`] verifies and changes the users' logins, on the leader.
+//! 3. [`upstream`] is this metad as a client of the leader: it forwards local requests and renews the certificate.
 
 pub mod gate;
-pub mod issuer;
-pub mod login;
 pub mod port;
 pub mod roster;
 pub mod upstream;

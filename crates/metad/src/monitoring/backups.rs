@@ -11,7 +11,7 @@ use tonic::Status;
 
 impl Observer {
     /// Returns the warnings about backups, drills, standbys and tiers.
-    pub(super) async fn backup_checks(&self, members: &Members) -> Result<Vec<v1::HealthCheck>, Status> {
+    pub(crate) async fn backup_checks(&self, members: &Members) -> Result<Vec<v1::HealthCheck>, Status> {
         let progress = self.backups.clone();
         let space = self.space();
         let warnings = members.driver.read_with_time(move |state, now_ms| {
@@ -35,7 +35,7 @@ impl Observer {
     }
 
     /// Returns the records from which the metrics are computed.
-    pub(super) async fn backup_records(&self, members: &Members) -> Result<Vec<v1::Record>, Status> {
+    pub(crate) async fn backup_records(&self, members: &Members) -> Result<Vec<v1::Record>, Status> {
         let copy = move |state: &MetaState| {
             let found = state
                 .backups()

@@ -3,8 +3,8 @@
 //! It has its own runtime and runs at normal priority, so that neither browsers nor attackers can take CPU time from
 //! Raft or from the guests. It reaches the cluster through this metad's local socket, like any other client.
 
-use super::settings;
 use crate::config::Config;
+use crate::features::access::settings;
 use crate::rpc::members::Members;
 use anyhow::Context;
 use api::pki::rustls::ServerConfig;
@@ -137,7 +137,7 @@ impl Web {
             runtime.block_on(async {
                 tokio::select! {
                     () = monitor.run() => {}
-                    () = super::notifier::run(members, monitor.view(), state_dir) => {}
+                    () = crate::features::alerts::notifier::run(members, monitor.view(), state_dir) => {}
                     () = serve(site, tls, monitor.clone()) => {}
                     _ = stopping => {}
                 }

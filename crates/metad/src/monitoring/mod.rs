@@ -2,32 +2,18 @@
 //!
 //! - [`Observer`] is the leader's part. It receives the nodes' reports, and takes the samples.
 //! - `backups` evaluates the records of the backup daemons.
-//! - [`diagnosis`] finds the causes of the problems in the status.
-//! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
-//! - [`growth`] enlarges volumes that fill up.
-//! - [`settings`] manages the API tokens.
-//! - [`alerts`] manages the targets of alerts, and `notifier` sends the messages.
-//! - `space` estimates the space of volumes and pools from the reports.
 //! - [`http`] is the thread that every metad runs for the history, the alerts and the dashboard.
 
-pub mod alerts;
 mod backups;
-pub mod diagnosis;
-pub mod examinations;
-pub mod growth;
 pub mod http;
-mod notifier;
-mod sample;
-pub mod settings;
-mod space;
 
+use crate::features::hosts::examinations::{Examinations, Tests};
+pub use crate::features::volumes::space::{Space, Usage};
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
-use examinations::Examinations;
 use platform::locked;
 use proto::NodeId;
 use schema::alerts::AlertTarget;
 use schema::backups::health::Progress;
-pub use space::{Space, Usage};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -37,19 +23,19 @@ use web::monitor::Telemetry;
 /// two seconds to whichever metad leads.
 #[derive(Default)]
 pub struct Observer {
-    telemetry: Mutex<Telemetry>,
+    pub(crate) telemetry: Mutex<Telemetry>,
     pub examinations: Examinations,
     /// The tests that the leader has ordered by itself, while the cluster has a fault.
-    tests: Mutex<Option<examinations::Tests>>,
-    latest: Mutex<Option<Cached>>,
+    pub(crate) tests: Mutex<Option<Tests>>,
+    pub(crate) latest: Mutex<Option<Cached>>,
     /// Held while a sample is taken.
-    sampling: tokio::sync::Mutex<()>,
+    pub(crate) sampling: tokio::sync::Mutex<()>,
     /// When a status last found that the backup daemons had made progress.
     backups: Arc<Mutex<Progress>>,
     /// The forecast from this metad's history, in bytes per day.
-    growth_per_day: Mutex<Option<f64>>,
+    pub(crate) growth_per_day: Mutex<Option<f64>>,
     /// Why the latest delivery to each of these targets failed, and the settings that it used.
-    alert_errors: Mutex<BTreeMap<String, (AlertTarget, String)>>,
+    pub(crate) alert_errors: Mutex<BTreeMap<String, (AlertTarget, String)>>,
 }
 
 impl Observer {
@@ -76,7 +62,7 @@ pub(crate) struct Cached {
 
 impl Cached {
     /// Returns whether the cluster is so large that even an outdated sample is better than waiting.
-    fn is_worth_reusing(&self) -> bool {
+    pub(crate) fn is_worth_reusing(&self) -> bool {
         let is_large = self.sample.status.as_ref().is_some_and(|status| status.volumes >= MANY_VOLUMES);
         is_large && self.taken.elapsed() < 2 * SHARED_FOR_MAX
     }

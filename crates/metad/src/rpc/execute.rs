@@ -26,7 +26,7 @@ impl ClusterRpc {
         let mut result = send(request.clone()).await.map_err(shutting_down)?;
         // Only the leader's service knows whether the class, the project or the source makes a new volume encrypted.
         if result == Some(Err(AdminRefusal::Keys(KeyRefusal::KeyNeeded))) {
-            crate::keys::attach_new_key(&self.members, &mut request).await?;
+            crate::features::keys::attach_new_key(&self.members, &mut request).await?;
             result = send(request).await.map_err(shutting_down)?;
         }
         match result {

@@ -6,10 +6,11 @@
 use super::leadership::{Leadership, members_in};
 use super::quorum::{self, Peer};
 use super::{convert, dry_run};
-use crate::access::issuer::Issuer;
 use crate::access::refuse;
 use crate::access::upstream::Upstream;
 use crate::driver::Driver;
+use crate::features::access::issuer::Issuer;
+use crate::features::keys::file::KeyFile;
 use crate::monitoring::Observer;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
@@ -43,7 +44,7 @@ pub struct Members {
     /// The URL of this metad's dashboard. Empty if there is none.
     pub dashboard: String,
     pub observer: Arc<Observer>,
-    pub keys: Arc<crate::keys::file::KeyFile>,
+    pub keys: Arc<KeyFile>,
     pub raft: Raft,
     pub driver: Driver,
     pub leadership: Leadership,

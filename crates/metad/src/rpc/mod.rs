@@ -9,7 +9,6 @@ mod capacity;
 mod catalog;
 pub mod cluster;
 pub mod convert;
-mod drive_growth;
 pub mod dry_run;
 pub mod execute;
 pub mod leadership;
@@ -23,7 +22,6 @@ pub mod provisioning;
 pub mod quorum;
 pub mod raft;
 mod records;
-pub mod revocation;
 mod snapshots;
 mod watch;
 

@@ -5,7 +5,8 @@ use super::provisioning::NbdAddresses;
 use super::{cache, pools};
 use crate::access::gate;
 use crate::driver::Driver;
-use crate::monitoring::{Observer, settings};
+use crate::features::access::settings;
+use crate::monitoring::Observer;
 use crate::raft::network::encode;
 use crate::rpc::RpcResult;
 use crate::rpc::convert::{refused, unexpected};
@@ -264,7 +265,7 @@ impl NodeService for NodeRpc {
             self.driver.report_clock(node, call.wall_ms);
         }
         let result = match request {
-            MetaRequest::Unlock { keys } => crate::keys::unlock(&self.members, keys).await?,
+            MetaRequest::Unlock { keys } => crate::features::keys::unlock(&self.members, keys).await?,
             request => self.driver.handle_node_request(from, request).await?,
         };
         if result == MetaResponse::Unavailable {

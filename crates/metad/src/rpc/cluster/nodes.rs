@@ -1,9 +1,9 @@
 //! The calls for nodes, drives and pools.
 
-use crate::procedures::{calls, drives};
+use crate::features::access::revocation::Revoked;
+use crate::features::hosts::{calls, drives};
 use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
-use crate::rpc::revocation::Revoked;
 use api::v1::{self, Done};
 use cluster::AdminRequest;
 use cluster::features::access::AccessOp;

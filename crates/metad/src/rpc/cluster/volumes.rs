@@ -2,11 +2,11 @@
 
 use super::non_empty;
 use crate::driver::shutting_down;
+use crate::features::access::revocation::Revoked;
 use crate::rpc::RpcResult;
 use crate::rpc::catalog::{self, chunk_shift, class, class_change};
 use crate::rpc::convert::{self, request_id, unexpected};
 use crate::rpc::execute::ClusterRpc;
-use crate::rpc::revocation::Revoked;
 use api::v1::{self, Done};
 use cluster::core::calls::admin::ShrinkOptions;
 use cluster::features::access::AccessOp;

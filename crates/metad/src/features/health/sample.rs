@@ -1,6 +1,6 @@
 //! Builds the cluster's status and its samples on the leader.
 
-use super::{Cached, Observer, SHARED_FOR_MAX};
+use crate::monitoring::{Cached, Observer, SHARED_FOR_MAX};
 use crate::rpc::execute::Content;
 use crate::rpc::members::Members;
 use api::v1::{self, ClusterSample, ClusterStatus};
@@ -72,7 +72,7 @@ impl Observer {
             wall_ms(),
         ));
         checks.extend(backups);
-        checks.extend(super::alerts::warning(members));
+        checks.extend(crate::features::alerts::warning(members));
         if crate::access::gate::principal().project().is_some() {
             checks.clear();
         }

@@ -6,9 +6,9 @@
 //! A call may skip the check if the state before it proves that it only adds access. That must not include the case
 //! in which nothing changes, because such a call may be the retry of a revocation.
 
-use super::members::Members;
 use crate::access::refuse;
 use crate::driver::{Driver, ShuttingDown};
+use crate::rpc::members::Members;
 use api::v1::Done;
 use errors::ErrorCode;
 use std::time::Duration;

@@ -34,7 +34,7 @@ fn is_full(bytes: u64, size: u64) -> bool {
     bytes >= size / 100 * FULL_PERCENT
 }
 
-fn candidates(state: &MetaState, space: &super::Space) -> Vec<Candidate> {
+fn candidates(state: &MetaState, space: &crate::monitoring::Space) -> Vec<Candidate> {
     let candidate = |(volume, row): (&VolumeId, &cluster::Volume)| {
         let ceiling =
             state.growth_ceiling(*volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;

@@ -1,6 +1,6 @@
 //! Has the nodes test their links while the cluster shows a fault, so that the status can name the cause without waiting.
 
-use super::examinations::Tests;
+use crate::features::hosts::examinations::Tests;
 use crate::rpc::members::Members;
 use api::v1::{ExaminationOrder, ExamineRequest};
 use platform::locked;

@@ -1,11 +1,11 @@
 //! The leader's calls for logins and their settings. [`web::login`] has the cryptography.
 
-use super::roster::Roster;
-use super::{gate, refuse};
+use crate::access::roster::Roster;
+use crate::access::{gate, refuse};
+use crate::features::access::revocation::Revoked;
 use crate::rpc::convert::refused;
 use crate::rpc::internal;
 use crate::rpc::members::Members;
-use crate::rpc::revocation::Revoked;
 use api::error::refusal;
 use api::pki::Fingerprint;
 use api::v1::{self, Done};

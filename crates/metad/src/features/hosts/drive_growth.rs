@@ -2,9 +2,9 @@
 //!
 //! The call changes no metadata. The leader records the new capacity when the node reports it.
 
-use super::execute::ClusterRpc;
-use super::{dry_run, internal};
 use crate::access::gate;
+use crate::rpc::execute::ClusterRpc;
+use crate::rpc::{dry_run, internal};
 use api::error::refusal;
 use api::v1;
 use cluster::AdminRequest;
@@ -15,7 +15,7 @@ use schema::audit;
 use tonic::Status;
 
 impl ClusterRpc {
-    pub(super) async fn order_growth(
+    pub(crate) async fn order_growth(
         &self,
         request: v1::GrowDriveRequest,
     ) -> Result<v1::DriveGrowth, Status> {

@@ -4,7 +4,7 @@
 //! cluster's problems are stored in a record, for the next leader. An outage is stored in a local file, because
 //! nothing can be committed during it.
 
-use super::alerts::{note, targets};
+use super::{note, targets};
 use crate::rpc::members::Members;
 use cluster::features::backups::records::Commit;
 use cluster::{AdminRequest, MetaState};

@@ -1,9 +1,9 @@
 //! The calls that manage the API tokens.
 
 use crate::access::roster::Roster;
+use crate::features::access::revocation::Revoked;
 use crate::rpc::convert::refused;
 use crate::rpc::members::Members;
-use crate::rpc::revocation::Revoked;
 use api::v1;
 use cluster::features::access::AccessOp;
 use cluster::features::access::login::{LoginOp, UserChange};

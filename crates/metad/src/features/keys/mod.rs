@@ -4,7 +4,7 @@
 //! request that needs it. `docs/decisions/0040-encryption.md` explains the design.
 
 mod calls;
-pub(crate) mod file;
+pub mod file;
 
 pub use calls::{attach_new_key, unlock};
 

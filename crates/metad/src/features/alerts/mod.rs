@@ -1,5 +1,7 @@
 //! The calls that manage the targets of alerts. `alerts.proto` documents them.
 
+pub mod notifier;
+
 use crate::access::refuse;
 use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
@@ -47,7 +49,7 @@ fn last_error(members: &Members, name: &str, target: &AlertTarget) -> String {
 }
 
 /// Returns the warning about failed deliveries. It omits the servers' responses, because viewers can read it.
-pub(super) fn warning(members: &Members) -> Option<v1::HealthCheck> {
+pub(crate) fn warning(members: &Members) -> Option<v1::HealthCheck> {
     let names = Vec::from_iter(locked(&members.observer.alert_errors).keys().cloned());
     let action = format!("find the reason with: blockctl alert test {}", names.first()?);
     let text = format!("Alerts cannot be delivered to {}", names.join(", "));

@@ -61,7 +61,7 @@ impl Reported {
 }
 
 impl Space {
-    pub(super) fn new(reports: Vec<Arc<SpaceReport>>) -> Space {
+    pub(crate) fn new(reports: Vec<Arc<SpaceReport>>) -> Space {
         let mut positions = Map::default();
         for (position, report) in reports.iter().enumerate() {
             positions.extend(report.drives.iter().map(|drive| (DriveId(*drive), position)));

@@ -1,7 +1,7 @@
 //! The certificate authority: tokens, enrollment, renewal, users and rotation. It runs on the leader.
 
-use super::gate;
-use super::roster::{Roster, stored};
+use crate::access::gate;
+use crate::access::roster::{Roster, stored};
 use crate::access::upstream::normalize;
 use crate::driver::Driver;
 use crate::rpc::convert::{parse_id, refused, request_id};
@@ -222,7 +222,7 @@ impl EnrollmentService for Issuer {
                 let message = format!("this host belongs to cluster {:032x}", theirs.0);
                 let cause = format!("the join token is for cluster {:032x}", ours.0);
                 let fix = "check the token, or the ID that was given to `recovery rebuild-metadata`";
-                return Err(super::refuse(ErrorCode::WRONG_CLUSTER, [&message, &cause, fix]));
+                return Err(crate::access::refuse(ErrorCode::WRONG_CLUSTER, [&message, &cause, fix]));
             }
         }
         let hosts = Vec::from_iter(normalize(&request.hosts));
