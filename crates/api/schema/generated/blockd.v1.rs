@@ -107,287 +107,633 @@ impl Callers {
         }
     }
 }
-/// Request of the `SetAlertTarget` call. It replaces all settings, so a stored secret never goes to another server.
+/// Request of the `ListKeys` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeysRequest {}
+impl ::prost::Name for ListKeysRequest {
+    const NAME: &'static str = "ListKeysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListKeysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListKeysRequest".into()
+    }
+}
+/// The data keys, and whether the metads can unwrap them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Keys {
+    /// The stored keys and the missing ones, by id.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<DataKey>,
+    /// The key file of each metad, as of this call.
+    #[prost(message, repeated, tag = "2")]
+    pub metads: ::prost::alloc::vec::Vec<MetadKeys>,
+}
+impl ::prost::Name for Keys {
+    const NAME: &'static str = "Keys";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Keys".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Keys".into()
+    }
+}
+/// The data key of a volume, without its secret.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetAlertTargetRequest {
-    /// Name of the target.
+pub struct DataKey {
+    /// Its id, 16 hexadecimal digits.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The wrapping key, such as `file:3fa9c2d1e07b5a64` or `vault:transit/blockd:v2`. Empty if the data key is missing.
+    #[prost(string, tag = "2")]
+    pub wrapping_key: ::prost::alloc::string::String,
+    /// The volume that the key belongs to, and the clones that inherit blocks from that volume.
+    #[prost(string, repeated, tag = "3")]
+    pub needed_by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for DataKey {
+    const NAME: &'static str = "DataKey";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DataKey".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DataKey".into()
+    }
+}
+/// The state of one metad's key file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadKeys {
+    /// The name of the metad's host.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Its kind.
-    #[prost(enumeration = "AlertKind", tag = "2")]
-    pub kind: i32,
-    /// For e-mail, `smtp://HOST` (STARTTLS, port 587), `smtps://HOST` (TLS, port 465) or `smtp+insecure://HOST` (port 25),
-    /// optionally with a port. Otherwise the URL of the ntfy topic, the Gotify server or the webhook.
-    #[prost(string, tag = "3")]
-    pub url: ::prost::alloc::string::String,
-    /// The sender of e-mail.
+    /// False if the metad did not respond. The other fields are then empty.
+    #[prost(bool, tag = "2")]
+    pub responded: bool,
+    /// The wrapping keys that its file lists, oldest first. The last one wraps new data keys.
+    #[prost(string, repeated, tag = "3")]
+    pub wrapping_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why it could not unwrap all data keys. Empty if it could.
     #[prost(string, tag = "4")]
-    pub from: ::prost::alloc::string::String,
-    /// The recipients of e-mail.
-    #[prost(string, repeated, tag = "5")]
-    pub to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The user at the SMTP server, if it needs a login.
-    #[prost(string, tag = "6")]
-    pub user: ::prost::alloc::string::String,
-    /// That user's password, the token of a Gotify application, or a bearer token for ntfy or a webhook.
-    #[prost(string, tag = "7")]
-    pub secret: ::prost::alloc::string::String,
-    /// The certificate of the server's authority in PEM encoding, unless the hosts trust it.
-    #[prost(string, tag = "8")]
-    pub ca_pem: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "9")]
+    pub error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for MetadKeys {
+    const NAME: &'static str = "MetadKeys";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MetadKeys".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MetadKeys".into()
+    }
+}
+/// Request of the `RotateKeys` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RotateKeysRequest {
+    /// If true, a key service is not asked to create a new version of its key first.
+    #[prost(bool, tag = "1")]
+    pub rewrap_only: bool,
+}
+impl ::prost::Name for RotateKeysRequest {
+    const NAME: &'static str = "RotateKeysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RotateKeysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RotateKeysRequest".into()
+    }
+}
+/// Response of the `RotateKeys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeysRotated {
+    /// The wrapping key that all data keys now have.
+    #[prost(string, tag = "1")]
+    pub wrapping_key: ::prost::alloc::string::String,
+    /// Number of data keys that had another one.
+    #[prost(uint64, tag = "2")]
+    pub rewrapped: u64,
+    /// Those other wrapping keys.
+    #[prost(string, repeated, tag = "3")]
+    pub replaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for KeysRotated {
+    const NAME: &'static str = "KeysRotated";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KeysRotated".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KeysRotated".into()
+    }
+}
+/// Request of the `ExportKeys` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportKeysRequest {}
+impl ::prost::Name for ExportKeysRequest {
+    const NAME: &'static str = "ExportKeysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportKeysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportKeysRequest".into()
+    }
+}
+/// A file with wrapped data keys. It is the response of `ExportKeys` and the request of `ImportKeys`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyExport {
+    /// The contents of the file.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// Number of keys in it. `ImportKeys` ignores this field.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+}
+impl ::prost::Name for KeyExport {
+    const NAME: &'static str = "KeyExport";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KeyExport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KeyExport".into()
+    }
+}
+/// Response of the `ImportKeys` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeysImported {
+    /// Number of keys in the file.
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    /// Number of those that the cluster did not have.
+    #[prost(uint64, tag = "2")]
+    pub added: u64,
+}
+impl ::prost::Name for KeysImported {
+    const NAME: &'static str = "KeysImported";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KeysImported".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KeysImported".into()
+    }
+}
+/// Request of the `EraseKey` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseKeyRequest {
+    /// The key's id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for SetAlertTargetRequest {
-    const NAME: &'static str = "SetAlertTargetRequest";
+impl ::prost::Name for EraseKeyRequest {
+    const NAME: &'static str = "EraseKeyRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetAlertTargetRequest".into()
+        "blockd.v1.EraseKeyRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetAlertTargetRequest".into()
+        "/blockd.v1.EraseKeyRequest".into()
     }
 }
-/// Request of the `TestAlertTarget` call.
+/// The request of a call that lists all objects of one kind.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRequest {}
+impl ::prost::Name for ListRequest {
+    const NAME: &'static str = "ListRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListRequest".into()
+    }
+}
+/// The request of a call that lists one entry per volume and repository.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TestAlertTargetRequest {
-    /// Name of the target.
+pub struct ListByVolumeRequest {
+    /// Return only the entries of this volume.
+    #[prost(string, optional, tag = "1")]
+    pub volume: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ListByVolumeRequest {
+    const NAME: &'static str = "ListByVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListByVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListByVolumeRequest".into()
+    }
+}
+/// The rules that select which snapshots of a policy are retained.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Retention {
+    /// Number of most recent snapshots to retain.
+    #[prost(uint32, tag = "1")]
+    pub last: u32,
+    /// Number of hours for which one snapshot each is retained.
+    #[prost(uint32, tag = "2")]
+    pub hourly: u32,
+    /// Number of days for which one snapshot each is retained.
+    #[prost(uint32, tag = "3")]
+    pub daily: u32,
+    /// Number of weeks for which one snapshot each is retained.
+    #[prost(uint32, tag = "4")]
+    pub weekly: u32,
+    /// Number of months for which one snapshot each is retained.
+    #[prost(uint32, tag = "5")]
+    pub monthly: u32,
+    /// Number of years for which one snapshot each is retained.
+    #[prost(uint32, tag = "6")]
+    pub yearly: u32,
+}
+impl ::prost::Name for Retention {
+    const NAME: &'static str = "Retention";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Retention".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Retention".into()
+    }
+}
+/// The request of a call that needs only the name of its object.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NameRequest {
+    /// The name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for TestAlertTargetRequest {
-    const NAME: &'static str = "TestAlertTargetRequest";
+impl ::prost::Name for NameRequest {
+    const NAME: &'static str = "NameRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.TestAlertTargetRequest".into()
+        "blockd.v1.NameRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.TestAlertTargetRequest".into()
+        "/blockd.v1.NameRequest".into()
     }
 }
-/// A list of alert targets.
+/// The request of a call without arguments.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActionRequest {
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "1")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ActionRequest {
+    const NAME: &'static str = "ActionRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ActionRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ActionRequest".into()
+    }
+}
+/// The response to a change of backups, standbys, tiers or the read cache.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Accepted {
+    /// A sentence that reports the change. It is empty if the jobs report everything.
+    #[prost(string, tag = "1")]
+    pub message: ::prost::alloc::string::String,
+    /// The jobs that were started. `WatchJob` follows one.
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub jobs: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for Accepted {
+    const NAME: &'static str = "Accepted";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Accepted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Accepted".into()
+    }
+}
+/// The empty response of a call that succeeded.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Done {}
+impl ::prost::Name for Done {
+    const NAME: &'static str = "Done";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Done".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Done".into()
+    }
+}
+/// Request of the `Metad` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadRequest {
+    /// On the local socket, the `host:port` of another metad to ask instead.
+    #[prost(string, tag = "130")]
+    pub relay_to: ::prost::alloc::string::String,
+    /// If true, the response includes the recent log lines. Only administrators receive them.
+    #[prost(bool, tag = "170")]
+    pub with_log: bool,
+}
+impl ::prost::Name for MetadRequest {
+    const NAME: &'static str = "MetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MetadRequest".into()
+    }
+}
+/// Identity and Raft state of one metad.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AlertTargets {
-    /// The targets, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub targets: ::prost::alloc::vec::Vec<AlertTarget>,
+pub struct MetadInfo {
+    /// Metad id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Advertised address, as `host:port`.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// Cluster id, 16 bytes, big-endian. Empty if the metad has no cluster yet.
+    #[prost(bytes = "vec", tag = "3")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+    /// Its part in the Raft group.
+    #[prost(enumeration = "MetadRole", tag = "304")]
+    pub role: i32,
+    /// Current Raft term.
+    #[prost(uint64, tag = "5")]
+    pub term: u64,
+    /// Id of the leader as this metad knows it, or 0 if none is known.
+    #[prost(uint64, tag = "6")]
+    pub leader: u64,
+    /// Address of the leader. Empty if none is known.
+    #[prost(string, tag = "7")]
+    pub leader_address: ::prost::alloc::string::String,
+    /// Index of the last log entry.
+    #[prost(uint64, tag = "8")]
+    pub last_log: u64,
+    /// Index of the last applied log entry.
+    #[prost(uint64, tag = "9")]
+    pub applied: u64,
+    /// Index of the last log entry that the current Raft snapshot covers.
+    #[prost(uint64, tag = "10")]
+    pub snapshot: u64,
+    /// The members of the Raft group.
+    #[prost(message, repeated, tag = "11")]
+    pub members: ::prost::alloc::vec::Vec<MetadMember>,
+    /// Software version of the daemon.
+    #[prost(string, tag = "12")]
+    pub version: ::prost::alloc::string::String,
+    /// The lowest feature level that the daemon supports.
+    #[prost(uint32, tag = "160")]
+    pub level_min: u32,
+    /// The highest feature level that the daemon supports.
+    #[prost(uint32, tag = "161")]
+    pub level_max: u32,
+    /// The address of this metad's dashboard, such as `<https://10.0.0.1:7443`.> Empty if it serves none.
+    #[prost(string, tag = "170")]
+    pub dashboard: ::prost::alloc::string::String,
+    /// This metad's wall clock, in Unix milliseconds.
+    #[prost(uint64, tag = "171")]
+    pub wall_ms: u64,
+    /// When this metad's certificate expires, in Unix milliseconds.
+    #[prost(uint64, tag = "172")]
+    pub certificate_expires_ms: u64,
+    /// The most recent log lines, if they were requested.
+    #[prost(string, tag = "173")]
+    pub log: ::prost::alloc::string::String,
+    /// The certificates of the cluster's authorities, in PEM encoding. They are public.
+    #[prost(string, tag = "174")]
+    pub authorities_pem: ::prost::alloc::string::String,
+    /// The state of its key file, for callers that may list keys. `name` is empty.
+    #[prost(message, optional, tag = "195")]
+    pub keys: ::core::option::Option<MetadKeys>,
 }
-impl ::prost::Name for AlertTargets {
-    const NAME: &'static str = "AlertTargets";
+impl ::prost::Name for MetadInfo {
+    const NAME: &'static str = "MetadInfo";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AlertTargets".into()
+        "blockd.v1.MetadInfo".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AlertTargets".into()
+        "/blockd.v1.MetadInfo".into()
     }
 }
-/// A target of alerts, without its secrets.
+/// A member of the Raft group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AlertTarget {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its kind.
-    #[prost(enumeration = "AlertKind", tag = "2")]
-    pub kind: i32,
-    /// The scheme, host and port of its URL. The rest is often a secret, so it is never returned.
-    #[prost(string, tag = "3")]
-    pub origin: ::prost::alloc::string::String,
-    /// The sender of e-mail.
-    #[prost(string, tag = "4")]
-    pub from: ::prost::alloc::string::String,
-    /// The recipients of e-mail.
-    #[prost(string, repeated, tag = "5")]
-    pub to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The user at the SMTP server.
-    #[prost(string, tag = "6")]
-    pub user: ::prost::alloc::string::String,
-    /// Whether it has a password or a token.
-    #[prost(bool, tag = "7")]
-    pub has_secret: bool,
-    /// Whether it has the certificate of an authority.
-    #[prost(bool, tag = "8")]
-    pub has_ca: bool,
-    /// Why the current leader's latest delivery failed. Empty if it succeeded, or if there was none.
-    #[prost(string, tag = "9")]
-    pub last_error: ::prost::alloc::string::String,
-    /// The SHA-256 digest of its whole URL in hexadecimal, with which a script can tell whether the URL must change.
-    #[prost(string, tag = "10")]
-    pub url_sha256: ::prost::alloc::string::String,
+pub struct MetadMember {
+    /// Metad id, at least 1.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Advertised address, as `host:port`.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// True for a voter, false for a learner.
+    #[prost(bool, tag = "3")]
+    pub voter: bool,
+    /// Highest log index known to be replicated to this member. Only the leader sets it.
+    #[prost(uint64, optional, tag = "4")]
+    pub matched: ::core::option::Option<u64>,
 }
-impl ::prost::Name for AlertTarget {
-    const NAME: &'static str = "AlertTarget";
+impl ::prost::Name for MetadMember {
+    const NAME: &'static str = "MetadMember";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AlertTarget".into()
+        "blockd.v1.MetadMember".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AlertTarget".into()
+        "/blockd.v1.MetadMember".into()
     }
 }
-/// The way in which alerts reach a target.
+/// A metad that has a certificate of the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnrolledMetad {
+    /// Metad id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Name of its host.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Advertised address, as `host:port`.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// True for a voter, false for a standby.
+    #[prost(bool, tag = "4")]
+    pub voter: bool,
+}
+impl ::prost::Name for EnrolledMetad {
+    const NAME: &'static str = "EnrolledMetad";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EnrolledMetad".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EnrolledMetad".into()
+    }
+}
+/// Tells whether the condition that a call checks is met.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConditionResponse {
+    /// True if the condition is met.
+    #[prost(bool, tag = "1")]
+    pub reached: bool,
+}
+impl ::prost::Name for ConditionResponse {
+    const NAME: &'static str = "ConditionResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConditionResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConditionResponse".into()
+    }
+}
+/// Raw and usable capacity. All amounts are in bytes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CapacitySummary {
+    /// Capacity of all drives.
+    #[prost(uint64, tag = "1")]
+    pub raw: u64,
+    /// Allocated space on all drives, counting every copy.
+    #[prost(uint64, tag = "2")]
+    pub raw_used: u64,
+    /// The number of copies that `usable_free` assumes: 3, or the number of failure domains if there are fewer.
+    #[prost(uint32, tag = "3")]
+    pub copies: u32,
+    /// `stored` plus `usable_free`.
+    #[prost(uint64, tag = "4")]
+    pub usable: u64,
+    /// The data in volumes, snapshots and the trash, counting one copy.
+    #[prost(uint64, tag = "5")]
+    pub stored: u64,
+    /// The data that can still be written before drives reach `full_percent`. Drives that are down or draining do
+    /// not count.
+    #[prost(uint64, tag = "6")]
+    pub usable_free: u64,
+    /// The sum of the sizes of the volumes, without those in the trash.
+    #[prost(uint64, tag = "7")]
+    pub provisioned: u64,
+    /// `usable_free` after the most important node is lost and its replicas are rebuilt. It is negative if they do
+    /// not fit, and unset if too few failure domains would remain for a rebuild.
+    #[prost(sint64, optional, tag = "8")]
+    pub free_after_node_loss: ::core::option::Option<i64>,
+    /// The node that `free_after_node_loss` assumes to be lost.
+    #[prost(string, tag = "9")]
+    pub critical_node: ::prost::alloc::string::String,
+    /// The growth of `stored` in bytes per day, over the last two weeks at most. Unset with less than an hour of
+    /// history.
+    #[prost(double, optional, tag = "10")]
+    pub growth_per_day: ::core::option::Option<f64>,
+    /// The time until `usable_free` reaches zero at that rate. Unset if the data is not growing.
+    #[prost(double, optional, tag = "11")]
+    pub days_until_full: ::core::option::Option<f64>,
+    /// The data that guests can write beyond `usable_free`, because the trash gives way to them.
+    #[prost(uint64, tag = "12")]
+    pub reclaimable: u64,
+}
+impl ::prost::Name for CapacitySummary {
+    const NAME: &'static str = "CapacitySummary";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CapacitySummary".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CapacitySummary".into()
+    }
+}
+/// The part that a metad plays in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum AlertKind {
+pub enum MetadRole {
     /// Not set, or a value of a later release.
     Unspecified = 0,
-    /// E-mail over SMTP.
-    Email = 1,
-    /// A topic of an ntfy server.
-    Ntfy = 2,
-    /// An application of a Gotify server.
-    Gotify = 3,
-    /// A POST request with JSON, whose field `text` Slack and similar chat servers display.
-    Webhook = 4,
+    /// It handles the requests.
+    Leader = 1,
+    /// It is a voter, and follows the leader.
+    Follower = 2,
+    /// It has started an election.
+    Candidate = 3,
+    /// It receives the log, but does not vote yet.
+    Learner = 4,
+    /// It is stopping.
+    Shutdown = 5,
+    /// It belongs to the cluster, but not to the Raft group.
+    Standby = 6,
+    /// It belongs to no cluster.
+    Unenrolled = 7,
 }
-impl AlertKind {
+impl MetadRole {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "ALERT_KIND_UNSPECIFIED",
-            Self::Email => "ALERT_KIND_EMAIL",
-            Self::Ntfy => "ALERT_KIND_NTFY",
-            Self::Gotify => "ALERT_KIND_GOTIFY",
-            Self::Webhook => "ALERT_KIND_WEBHOOK",
+            Self::Unspecified => "METAD_ROLE_UNSPECIFIED",
+            Self::Leader => "METAD_ROLE_LEADER",
+            Self::Follower => "METAD_ROLE_FOLLOWER",
+            Self::Candidate => "METAD_ROLE_CANDIDATE",
+            Self::Learner => "METAD_ROLE_LEARNER",
+            Self::Shutdown => "METAD_ROLE_SHUTDOWN",
+            Self::Standby => "METAD_ROLE_STANDBY",
+            Self::Unenrolled => "METAD_ROLE_UNENROLLED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "ALERT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "ALERT_KIND_EMAIL" => Some(Self::Email),
-            "ALERT_KIND_NTFY" => Some(Self::Ntfy),
-            "ALERT_KIND_GOTIFY" => Some(Self::Gotify),
-            "ALERT_KIND_WEBHOOK" => Some(Self::Webhook),
+            "METAD_ROLE_UNSPECIFIED" => Some(Self::Unspecified),
+            "METAD_ROLE_LEADER" => Some(Self::Leader),
+            "METAD_ROLE_FOLLOWER" => Some(Self::Follower),
+            "METAD_ROLE_CANDIDATE" => Some(Self::Candidate),
+            "METAD_ROLE_LEARNER" => Some(Self::Learner),
+            "METAD_ROLE_SHUTDOWN" => Some(Self::Shutdown),
+            "METAD_ROLE_STANDBY" => Some(Self::Standby),
+            "METAD_ROLE_UNENROLLED" => Some(Self::Unenrolled),
             _ => None,
         }
     }
 }
-/// One record. In a request, `number` and the hashes are not set.
+/// A structured error, carried in the details of a gRPC status.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AuditRecord {
-    /// Position in the log, starting at 1.
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// When the action happened, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub time_ms: u64,
-    /// Who has acted, such as `user/ann`, `token/ci@node01`, `root@node01` or `anonymous`.
-    #[prost(string, tag = "3")]
-    pub caller: ::prost::alloc::string::String,
-    /// The client's IP address, or `local` for a Unix socket.
-    #[prost(string, tag = "4")]
-    pub address: ::prost::alloc::string::String,
-    /// The call or HTTP route, `AttachVolume`, or `NbdOpen`.
-    #[prost(string, tag = "5")]
-    pub action: ::prost::alloc::string::String,
-    /// The names of the objects, separated by spaces.
-    #[prost(string, tag = "6")]
-    pub object: ::prost::alloc::string::String,
-    /// The arguments of a change, or the reason for a denial. Its format may change.
-    #[prost(string, tag = "7")]
-    pub detail: ::prost::alloc::string::String,
-    /// `ok`, `denied`, or an error code such as `E1203`.
-    #[prost(string, tag = "8")]
-    pub result: ::prost::alloc::string::String,
-    /// The hash of the preceding record, 32 bytes.
-    #[prost(bytes = "vec", tag = "9")]
-    pub previous: ::prost::alloc::vec::Vec<u8>,
-    /// The SHA-256 digest of the other fields, 32 bytes.
-    #[prost(bytes = "vec", tag = "10")]
-    pub hash: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AuditRecord {
-    const NAME: &'static str = "AuditRecord";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AuditRecord".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AuditRecord".into()
-    }
-}
-/// Request of the `ListAudit` call. An empty or zero field does not filter.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListAuditRequest {
-    /// Only records with a higher number.
-    #[prost(uint64, tag = "1")]
-    pub after: u64,
-    /// At most this many of the newest matching records.
-    #[prost(uint32, optional, tag = "2")]
-    pub limit: ::core::option::Option<u32>,
-    /// Only records from this time on, in Unix milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub since_ms: u64,
-    /// Only records of this caller, on any host.
-    #[prost(string, tag = "4")]
-    pub caller: ::prost::alloc::string::String,
-    /// Only records with this action.
-    #[prost(string, tag = "5")]
-    pub action: ::prost::alloc::string::String,
-    /// Only records that name this object or one of its snapshots. `PROJECT/` matches all volumes of a project.
-    #[prost(string, tag = "6")]
-    pub object: ::prost::alloc::string::String,
-    /// Only records with this result.
-    #[prost(string, tag = "7")]
-    pub result: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ListAuditRequest {
-    const NAME: &'static str = "ListAuditRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListAuditRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListAuditRequest".into()
-    }
-}
-/// Records of the audit log, and its head at the same moment.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AuditLog {
-    /// The matching records, oldest first.
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<AuditRecord>,
-    /// The numbers of the first and the last record, and the hash of the last, as `FIRST-LAST:HASH`.
+pub struct ErrorDetail {
+    /// Stable error code, listed in docs/reference/errors.md. The value 1203 is displayed as E1203.
+    #[prost(uint32, tag = "1")]
+    pub code: u32,
+    /// What failed, for example `volume "v1" is attached on n3 (epoch 41)`.
     #[prost(string, tag = "2")]
-    pub head: ::prost::alloc::string::String,
-    /// The number of denials that the leader has counted but not recorded yet.
-    #[prost(uint64, tag = "3")]
-    pub suppressed: u64,
+    pub message: ::prost::alloc::string::String,
+    /// Why it failed. May be empty.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+    /// What to do next, usually a command. May be empty.
+    #[prost(string, tag = "4")]
+    pub fix: ::prost::alloc::string::String,
+    /// Set if the metad that received the request is not the leader. Holds the leader's `host:port`, or is empty
+    /// if no leader is known.
+    #[prost(string, optional, tag = "5")]
+    pub leader: ::core::option::Option<::prost::alloc::string::String>,
+    /// Exit code that blockctl uses for this error.
+    #[prost(uint32, tag = "6")]
+    pub exit_code: u32,
 }
-impl ::prost::Name for AuditLog {
-    const NAME: &'static str = "AuditLog";
+impl ::prost::Name for ErrorDetail {
+    const NAME: &'static str = "ErrorDetail";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AuditLog".into()
+        "blockd.v1.ErrorDetail".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AuditLog".into()
-    }
-}
-/// Request of the `RecordAudit` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecordAuditRequest {
-    /// The record to append.
-    #[prost(message, optional, tag = "1")]
-    pub record: ::core::option::Option<AuditRecord>,
-    /// Request id, 16 random bytes.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RecordAuditRequest {
-    const NAME: &'static str = "RecordAuditRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecordAuditRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecordAuditRequest".into()
+        "/blockd.v1.ErrorDetail".into()
     }
 }
 /// The notes that the backup daemons keep with a snapshot or a volume. Only an administrator of the cluster may change
@@ -1362,1906 +1708,310 @@ impl EventKind {
         }
     }
 }
-/// A record.
+/// The work of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum JobKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Makes a clone independent of its parent.
+    Flatten = 1,
+    /// Frees the hidden layers that rollbacks have left.
+    Consolidate = 2,
+    /// Makes a volume smaller.
+    Shrink = 3,
+    /// Moves all replicas off a node or a drive.
+    Drain = 4,
+    /// Spreads replicas evenly over the drives.
+    Balance = 5,
+    /// Moves a volume to another pool or to other zones.
+    Move = 6,
+    /// Moves replicas off drives that have left their pool.
+    PoolChange = 7,
+    /// Opens or creates a backup repository.
+    Connect = 8,
+    /// Lists the backups in a repository.
+    Scan = 9,
+    /// Backs up volumes or the metadata.
+    Backup = 10,
+    /// Restores a backup into a new volume.
+    Restore = 11,
+    /// Tests a backup by restoring it.
+    Drill = 12,
+    /// Checks the backups in a repository.
+    Verify = 13,
+    /// Frees the space that no backup needs.
+    Prune = 14,
+    /// Deletes backups.
+    Delete = 15,
+    /// Updates a standby.
+    Sync = 16,
+    /// Turns standbys into ordinary volumes.
+    Promote = 17,
+    /// Removes standbys.
+    Remove = 18,
+    /// Moves a volume or a snapshot to the cold tier.
+    Archive = 19,
+    /// Brings a volume back from the cold tier.
+    Recall = 20,
+    /// Applies the lifecycle rules.
+    Lifecycle = 21,
+    /// Reboots a host.
+    Reboot = 22,
+    /// Shuts all hosts down, and ends when they are back.
+    Shutdown = 23,
+    /// Crashes one blockd after another under a verifying load.
+    FireDrill = 24,
+    /// Drains and removes a drive that has a successor.
+    Replace = 25,
+}
+impl JobKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "JOB_KIND_UNSPECIFIED",
+            Self::Flatten => "JOB_KIND_FLATTEN",
+            Self::Consolidate => "JOB_KIND_CONSOLIDATE",
+            Self::Shrink => "JOB_KIND_SHRINK",
+            Self::Drain => "JOB_KIND_DRAIN",
+            Self::Balance => "JOB_KIND_BALANCE",
+            Self::Move => "JOB_KIND_MOVE",
+            Self::PoolChange => "JOB_KIND_POOL_CHANGE",
+            Self::Connect => "JOB_KIND_CONNECT",
+            Self::Scan => "JOB_KIND_SCAN",
+            Self::Backup => "JOB_KIND_BACKUP",
+            Self::Restore => "JOB_KIND_RESTORE",
+            Self::Drill => "JOB_KIND_DRILL",
+            Self::Verify => "JOB_KIND_VERIFY",
+            Self::Prune => "JOB_KIND_PRUNE",
+            Self::Delete => "JOB_KIND_DELETE",
+            Self::Sync => "JOB_KIND_SYNC",
+            Self::Promote => "JOB_KIND_PROMOTE",
+            Self::Remove => "JOB_KIND_REMOVE",
+            Self::Archive => "JOB_KIND_ARCHIVE",
+            Self::Recall => "JOB_KIND_RECALL",
+            Self::Lifecycle => "JOB_KIND_LIFECYCLE",
+            Self::Reboot => "JOB_KIND_REBOOT",
+            Self::Shutdown => "JOB_KIND_SHUTDOWN",
+            Self::FireDrill => "JOB_KIND_FIRE_DRILL",
+            Self::Replace => "JOB_KIND_REPLACE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "JOB_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "JOB_KIND_FLATTEN" => Some(Self::Flatten),
+            "JOB_KIND_CONSOLIDATE" => Some(Self::Consolidate),
+            "JOB_KIND_SHRINK" => Some(Self::Shrink),
+            "JOB_KIND_DRAIN" => Some(Self::Drain),
+            "JOB_KIND_BALANCE" => Some(Self::Balance),
+            "JOB_KIND_MOVE" => Some(Self::Move),
+            "JOB_KIND_POOL_CHANGE" => Some(Self::PoolChange),
+            "JOB_KIND_CONNECT" => Some(Self::Connect),
+            "JOB_KIND_SCAN" => Some(Self::Scan),
+            "JOB_KIND_BACKUP" => Some(Self::Backup),
+            "JOB_KIND_RESTORE" => Some(Self::Restore),
+            "JOB_KIND_DRILL" => Some(Self::Drill),
+            "JOB_KIND_VERIFY" => Some(Self::Verify),
+            "JOB_KIND_PRUNE" => Some(Self::Prune),
+            "JOB_KIND_DELETE" => Some(Self::Delete),
+            "JOB_KIND_SYNC" => Some(Self::Sync),
+            "JOB_KIND_PROMOTE" => Some(Self::Promote),
+            "JOB_KIND_REMOVE" => Some(Self::Remove),
+            "JOB_KIND_ARCHIVE" => Some(Self::Archive),
+            "JOB_KIND_RECALL" => Some(Self::Recall),
+            "JOB_KIND_LIFECYCLE" => Some(Self::Lifecycle),
+            "JOB_KIND_REBOOT" => Some(Self::Reboot),
+            "JOB_KIND_SHUTDOWN" => Some(Self::Shutdown),
+            "JOB_KIND_FIRE_DRILL" => Some(Self::FireDrill),
+            "JOB_KIND_REPLACE" => Some(Self::Replace),
+            _ => None,
+        }
+    }
+}
+/// A long-running background operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Record {
-    /// Its key: at most 512 bytes of printable ASCII.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// Its value: at most 256 KiB.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// The revision at which it was last written. It is never 0.
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
-}
-impl ::prost::Name for Record {
-    const NAME: &'static str = "Record";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Record".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Record".into()
-    }
-}
-/// Request of the `ListRecords` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRecordsRequest {
-    /// The records whose key starts with this prefix are returned.
-    #[prost(string, tag = "1")]
-    pub prefix: ::prost::alloc::string::String,
-    /// If set, the call waits until the `revision` of its response would differ from this one, for up to three seconds.
-    /// If it still does not, the response has no records.
-    #[prost(uint64, optional, tag = "2")]
-    pub changed_since: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ListRecordsRequest {
-    const NAME: &'static str = "ListRecordsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListRecordsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListRecordsRequest".into()
-    }
-}
-/// Response of the `ListRecords` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Records {
-    /// The records, by key.
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<Record>,
-    /// A number that changes whenever a record with this prefix is written or deleted.
-    #[prost(uint64, tag = "2")]
-    pub revision: u64,
-    /// The cluster's clock, in Unix milliseconds. It is the leader's, unless that differs from those of the nodes.
-    #[prost(uint64, tag = "3")]
-    pub wall_ms: u64,
-}
-impl ::prost::Name for Records {
-    const NAME: &'static str = "Records";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Records".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Records".into()
-    }
-}
-/// Request of the `CommitRecords` call. All of it takes effect, or nothing.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CommitRecordsRequest {
-    /// The version that each of these records must have, or 0 if it must not exist. Otherwise the call fails with E2810.
-    #[prost(map = "string, uint64", tag = "1")]
-    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
-    /// The records to write.
-    #[prost(map = "string, string", tag = "2")]
-    pub put: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The keys of the records to delete.
-    #[prost(string, repeated, tag = "3")]
-    pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The holds to place, replace or release.
-    #[prost(message, repeated, tag = "4")]
-    pub holds: ::prost::alloc::vec::Vec<HoldChange>,
-    /// If not empty, this text is added to the event log. Only a commit with an event enters the audit log, unless it
-    /// comes from a user or a token.
-    #[prost(string, tag = "5")]
-    pub event: ::prost::alloc::string::String,
-    /// The kind of that event.
-    #[prost(enumeration = "EventKind", tag = "306")]
-    pub event_kind: i32,
-    /// Whether that event is a warning.
-    #[prost(bool, tag = "7")]
-    pub event_is_warning: bool,
-    /// Request id.
-    #[prost(bytes = "vec", tag = "8")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CommitRecordsRequest {
-    const NAME: &'static str = "CommitRecordsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CommitRecordsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CommitRecordsRequest".into()
-    }
-}
-/// Response of the `CommitRecords` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecordsCommitted {
-    /// The version of the records that were written.
+pub struct Job {
+    /// Job id.
     #[prost(uint64, tag = "1")]
-    pub version: u64,
-}
-impl ::prost::Name for RecordsCommitted {
-    const NAME: &'static str = "RecordsCommitted";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecordsCommitted".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecordsCommitted".into()
-    }
-}
-/// A change of a volume's hold.
-///
-/// A hold reserves a volume whose contents are absent or belong to a daemon, such as a standby. The volume can then be
-/// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
-/// cannot be cloned, and a snapshot of it must have a purpose among its marks. The hold also lasts through the trash.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HoldChange {
-    /// The volume's id. A new hold is refused while the volume is attached or published.
-    #[prost(uint64, tag = "1")]
-    pub volume: u64,
-    /// Completes the sentence "Volume NAME is ...", and says what to do about it. If empty, the hold is released.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// The secret with which the holder opens the volume. Replacing or releasing it disconnects the previous holder.
-    #[prost(uint64, tag = "3")]
-    pub ticket: u64,
-    /// The kind of the hold.
-    #[prost(enumeration = "HoldKind", tag = "304")]
+    pub id: u64,
+    /// Its work.
+    #[prost(enumeration = "JobKind", tag = "302")]
     pub kind: i32,
-}
-impl ::prost::Name for HoldChange {
-    const NAME: &'static str = "HoldChange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.HoldChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.HoldChange".into()
-    }
-}
-/// A volume's hold, without its ticket.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Hold {
-    /// The kind of the hold.
-    #[prost(enumeration = "HoldKind", tag = "301")]
-    pub kind: i32,
-    /// See `HoldChange`.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// The number of manual snapshots in the volume's cold copy. Unset if the cluster does not know them.
-    #[prost(uint64, optional, tag = "13")]
-    pub cold_snapshots: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Hold {
-    const NAME: &'static str = "Hold";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Hold".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Hold".into()
-    }
-}
-/// When guests have used a volume. Attaches under a hold, and reads of snapshots, do not count.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeUse {
-    /// When the volume was created, in Unix milliseconds.
-    #[prost(uint64, tag = "1")]
-    pub created_ms: u64,
-    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has.
-    #[prost(uint64, tag = "2")]
-    pub last_used_ms: u64,
-    /// When guests attached, in Unix milliseconds: the latest 32 times, oldest first. Attaches less than a minute after
-    /// the previous one are left out.
-    #[prost(uint64, repeated, tag = "3")]
-    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for VolumeUse {
-    const NAME: &'static str = "VolumeUse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeUse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeUse".into()
-    }
-}
-/// The settings of the nodes' read caches.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheSettings {
-    /// The limit on the memory of each node's cache, in bytes. 0 turns it off.
-    #[prost(uint64, tag = "1")]
-    pub max_bytes: u64,
-    /// The limit on its number of entries.
-    #[prost(uint64, tag = "2")]
-    pub max_entries: u64,
-    /// The limit on the age of an entry, in milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub ttl_ms: u64,
-    /// Whether entries are compressed with LZ4.
-    #[prost(bool, tag = "4")]
-    pub compress: bool,
-    /// How many bytes are fetched ahead of a sequential reader.
-    #[prost(uint64, tag = "5")]
-    pub read_ahead_bytes: u64,
-    /// A node empties its cache when this number changes.
-    #[prost(uint64, tag = "6")]
-    pub generation: u64,
-    /// The Redis servers through which the nodes share entries, as `host:port`.
-    #[prost(string, repeated, tag = "7")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The password for those servers. Empty if they need none.
-    #[prost(string, tag = "8")]
-    pub redis_password: ::prost::alloc::string::String,
-    /// The key with which entries in Redis are named, encrypted and authenticated. It has 32 bytes if there are servers.
-    #[prost(bytes = "vec", tag = "9")]
-    pub redis_key: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CacheSettings {
-    const NAME: &'static str = "CacheSettings";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheSettings".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheSettings".into()
-    }
-}
-/// The state of a read cache. The counters start with the process.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheStats {
-    /// The memory in use, in bytes.
-    #[prost(uint64, tag = "1")]
-    pub bytes: u64,
-    /// Number of entries.
-    #[prost(uint64, tag = "2")]
-    pub entries: u64,
-    /// The bytes that were served from memory, or by a fetch that was already in progress.
-    #[prost(uint64, tag = "3")]
-    pub hit_bytes: u64,
-    /// The bytes that were fetched from their origin, including those that were read ahead.
-    #[prost(uint64, tag = "4")]
-    pub fetched_bytes: u64,
-    /// The bytes that Redis has supplied.
-    #[prost(uint64, tag = "5")]
-    pub redis_hit_bytes: u64,
-    /// Number of requests to Redis that failed, or whose response was not authentic.
-    #[prost(uint64, tag = "6")]
-    pub redis_errors: u64,
-    /// Number of entries that were dropped because of a limit.
-    #[prost(uint64, tag = "7")]
-    pub evictions: u64,
-}
-impl ::prost::Name for CacheStats {
-    const NAME: &'static str = "CacheStats";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheStats".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheStats".into()
-    }
-}
-/// Request of the `SubmitWork` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SubmitWorkRequest {
-    /// See `CommitRecordsRequest`.
-    #[prost(map = "string, uint64", tag = "1")]
-    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
-    /// The records to write.
-    #[prost(map = "string, string", tag = "2")]
-    pub put: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The work, in the stored form of `backup::Work`.
+    /// The object that the job works on, such as `volume web` or `node pve3`.
     #[prost(string, tag = "3")]
-    pub work: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SubmitWorkRequest {
-    const NAME: &'static str = "SubmitWorkRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SubmitWorkRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SubmitWorkRequest".into()
-    }
-}
-/// The request of a call that lists all objects of one kind.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRequest {}
-impl ::prost::Name for ListRequest {
-    const NAME: &'static str = "ListRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListRequest".into()
-    }
-}
-/// The request of a call that lists one entry per volume and repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListByVolumeRequest {
-    /// Return only the entries of this volume.
-    #[prost(string, optional, tag = "1")]
-    pub volume: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ListByVolumeRequest {
-    const NAME: &'static str = "ListByVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListByVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListByVolumeRequest".into()
-    }
-}
-/// A list of backup repositories.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Repositories {
-    /// The repositories, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub repositories: ::prost::alloc::vec::Vec<Repository>,
-    /// Whether the key of the backups of the metadata has been exported. Unset while the cluster has no such key.
-    #[prost(bool, optional, tag = "8")]
-    pub metadata_key_exported: ::core::option::Option<bool>,
-}
-impl ::prost::Name for Repositories {
-    const NAME: &'static str = "Repositories";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Repositories".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Repositories".into()
-    }
-}
-/// The key that encrypts the backups of the cluster's metadata, in addition to the key of their repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetadataKey {
-    /// The key, as it is written in a key file.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-}
-impl ::prost::Name for MetadataKey {
-    const NAME: &'static str = "MetadataKey";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadataKey".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadataKey".into()
-    }
-}
-/// A backup repository, without its key and its credentials.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Repository {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// `s3://BUCKET/PREFIX` or a directory.
-    #[prost(string, tag = "2")]
-    pub url: ::prost::alloc::string::String,
-    /// When the cluster's metadata was last backed up, if ever.
-    #[prost(uint64, tag = "3")]
-    pub metadata_ms: u64,
-    /// Why the latest backup of the metadata failed, if it did.
-    #[prost(string, optional, tag = "4")]
-    pub metadata_failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When it was last pruned, if ever.
-    #[prost(uint64, tag = "5")]
-    pub pruned_ms: u64,
-    /// When it was last verified, if ever.
-    #[prost(uint64, tag = "6")]
-    pub verified_ms: u64,
-    /// The ids of up to 200 backups that are known to be damaged.
-    #[prost(string, repeated, tag = "7")]
-    pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The URL of the S3 server, unless it is Amazon's.
-    #[prost(string, optional, tag = "8")]
-    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
-    /// The S3 region.
-    #[prost(string, optional, tag = "9")]
-    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
-    /// The limit on the bytes per second of all jobs together.
-    #[prost(uint64, optional, tag = "10")]
-    pub bwlimit: ::core::option::Option<u64>,
-    /// Whether a backup daemon has opened it.
-    #[prost(bool, tag = "11")]
-    pub connected: bool,
-    /// The number of volumes that have backups in it.
-    #[prost(uint64, tag = "12")]
-    pub volumes: u64,
-    /// The number of its backups.
-    #[prost(uint64, tag = "13")]
-    pub backups: u64,
-    /// The random id that it got when it was created, once a backup daemon has read it.
-    #[prost(string, tag = "18")]
-    pub repository_id: ::prost::alloc::string::String,
-    /// For how many milliseconds S3 Object Lock protects each new backup.
-    #[prost(uint64, optional, tag = "21")]
-    pub lock_ms: ::core::option::Option<u64>,
-    /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
-    #[prost(uint64, optional, tag = "31")]
-    pub as_of_ms: ::core::option::Option<u64>,
-    /// The nodes whose latest periodic check of it has failed, each as `NODE: REASON`.
-    #[prost(string, repeated, tag = "32")]
-    pub node_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for Repository {
-    const NAME: &'static str = "Repository";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Repository".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Repository".into()
-    }
-}
-/// One backup of a volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeBackup {
-    /// Its id.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// The name of the cluster that made it.
-    #[prost(string, tag = "2")]
-    pub cluster: ::prost::alloc::string::String,
-    /// The policy that made it, if any.
-    #[prost(string, tag = "3")]
-    pub policy: ::prost::alloc::string::String,
-    /// When its snapshot was taken.
-    #[prost(uint64, tag = "4")]
-    pub taken_ms: u64,
-    /// The size of the volume in bytes.
-    #[prost(uint64, tag = "5")]
-    pub size: u64,
-    /// The bytes that were read from the volume.
-    #[prost(uint64, tag = "6")]
-    pub read_bytes: u64,
-    /// The bytes that were added to the repository.
-    #[prost(uint64, tag = "7")]
-    pub uploaded_bytes: u64,
-    /// Whether the volume was encrypted. The backup always is.
-    #[prost(bool, tag = "8")]
-    pub encrypted: bool,
-    /// Whether a verification or a drill has found it damaged.
-    #[prost(bool, tag = "9")]
-    pub damaged: bool,
-    /// The name that the volume had.
-    #[prost(string, tag = "10")]
-    pub volume: ::prost::alloc::string::String,
-    /// The name of the snapshot that was backed up.
-    #[prost(string, tag = "11")]
-    pub snapshot: ::prost::alloc::string::String,
-    /// Whether a standby, a cold volume or a restore needs it, so that it cannot be deleted.
-    #[prost(bool, tag = "12")]
-    pub pinned: bool,
-    /// Tells apart the volumes that have had the same name. It survives a rename and a failover.
-    #[prost(string, tag = "13")]
-    pub lineage: ::prost::alloc::string::String,
-    /// Whether it is the backup of an earlier volume, whose name now belongs to another.
-    #[prost(bool, tag = "14")]
-    pub predecessor: bool,
-    /// The Kubernetes claim that the volume had, as `NAMESPACE/NAME`. Empty if it had none.
-    #[prost(string, tag = "25")]
-    pub claim: ::prost::alloc::string::String,
-}
-impl ::prost::Name for VolumeBackup {
-    const NAME: &'static str = "VolumeBackup";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeBackup".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeBackup".into()
-    }
-}
-/// The volumes that this cluster backs up.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LatestBackups {
-    /// The entries, by repository and volume.
-    #[prost(message, repeated, tag = "1")]
-    pub volumes: ::prost::alloc::vec::Vec<LatestBackup>,
-}
-impl ::prost::Name for LatestBackups {
-    const NAME: &'static str = "LatestBackups";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LatestBackups".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LatestBackups".into()
-    }
-}
-/// The state of the backups of one volume to one repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LatestBackup {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// Name of the volume.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-    /// The newest backup that this cluster has made.
-    #[prost(message, optional, tag = "3")]
-    pub backup: ::core::option::Option<VolumeBackup>,
-    /// How long it took, in milliseconds.
-    #[prost(uint64, optional, tag = "4")]
-    pub duration_ms: ::core::option::Option<u64>,
-    /// Why the latest backup failed, if it did.
-    #[prost(string, optional, tag = "5")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the next backup was due, if it is overdue.
-    #[prost(uint64, optional, tag = "6")]
-    pub overdue_since_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for LatestBackup {
-    const NAME: &'static str = "LatestBackup";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LatestBackup".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LatestBackup".into()
-    }
-}
-/// Response of the `ShowCoverage` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Coverage {
-    /// The existing volumes by name, and then the absent ones.
-    #[prost(message, repeated, tag = "1")]
-    pub volumes: ::prost::alloc::vec::Vec<VolumeCoverage>,
-}
-impl ::prost::Name for Coverage {
-    const NAME: &'static str = "Coverage";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Coverage".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Coverage".into()
-    }
-}
-/// The state of one volume's backups in all repositories.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeCoverage {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The state.
-    #[prost(enumeration = "CoverageState", tag = "2")]
+    pub target: ::prost::alloc::string::String,
+    /// Whether it has ended, and how.
+    #[prost(enumeration = "JobState", tag = "304")]
     pub state: i32,
-    /// The backup policies that select it.
-    #[prost(string, repeated, tag = "3")]
-    pub policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The repository that holds `backup`.
-    #[prost(string, optional, tag = "4")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// Its newest backup that is not known to be damaged.
-    #[prost(message, optional, tag = "5")]
-    pub backup: ::core::option::Option<VolumeBackup>,
-}
-impl ::prost::Name for VolumeCoverage {
-    const NAME: &'static str = "VolumeCoverage";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeCoverage".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeCoverage".into()
-    }
-}
-/// A list of backup policies.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupPolicies {
-    /// The policies, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub policies: ::prost::alloc::vec::Vec<BackupPolicy>,
-}
-impl ::prost::Name for BackupPolicies {
-    const NAME: &'static str = "BackupPolicies";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicies".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicies".into()
-    }
-}
-/// A list of restore drills.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Drills {
-    /// The drills, by repository and volume.
-    #[prost(message, repeated, tag = "1")]
-    pub drills: ::prost::alloc::vec::Vec<Drill>,
-}
-impl ::prost::Name for Drills {
-    const NAME: &'static str = "Drills";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Drills".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Drills".into()
-    }
-}
-/// The latest restore drill of a volume's backups.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Drill {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// Name of the volume.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-    /// The id of the backup that was restored.
-    #[prost(string, tag = "3")]
-    pub backup: ::prost::alloc::string::String,
-    /// The hook that checked the restored volume.
-    #[prost(string, optional, tag = "4")]
-    pub command: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the drill ended.
+    /// Start time, in Unix milliseconds.
     #[prost(uint64, tag = "5")]
-    pub finished_ms: u64,
-    /// How long the restore took, in milliseconds. 0 if the drill failed.
+    pub started_ms: u64,
+    /// End time, in Unix milliseconds, or 0 while the job is running.
     #[prost(uint64, tag = "6")]
-    pub restore_ms: u64,
-    /// The bytes that were restored.
+    pub ended_ms: u64,
+    /// Bytes processed so far.
     #[prost(uint64, tag = "7")]
-    pub bytes: u64,
-    /// Why the drill failed. Unset if it passed.
-    #[prost(string, optional, tag = "8")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When a drill last passed, if ever.
-    #[prost(uint64, tag = "9")]
-    pub passed_ms: u64,
-    /// When the next drill was due, if it is overdue.
+    pub done: u64,
+    /// Bytes to process in total. Both counts are 0 while no session works on the job.
+    #[prost(uint64, tag = "8")]
+    pub total: u64,
+    /// Why the job is stalled or has failed. Empty otherwise.
+    #[prost(string, tag = "9")]
+    pub problem: ::prost::alloc::string::String,
+    /// Estimated remaining time, based on the throughput of the last minute.
     #[prost(uint64, optional, tag = "10")]
-    pub overdue_since_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Drill {
-    const NAME: &'static str = "Drill";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Drill".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Drill".into()
-    }
-}
-/// A list of standbys.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Standbys {
-    /// The standbys, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub standbys: ::prost::alloc::vec::Vec<Standby>,
-    /// How the standbys of each repository are kept current.
-    #[prost(message, repeated, tag = "2")]
-    pub sources: ::prost::alloc::vec::Vec<StandbySource>,
-}
-impl ::prost::Name for Standbys {
-    const NAME: &'static str = "Standbys";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standbys".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standbys".into()
-    }
-}
-/// A volume that follows the backups of another cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Standby {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The repository with those backups.
-    #[prost(string, tag = "2")]
-    pub repository: ::prost::alloc::string::String,
-    /// Its state.
-    #[prost(enumeration = "StandbyState", tag = "3")]
-    pub state: i32,
-    /// The age of its data in milliseconds. Before the first update, the time since it was added.
-    #[prost(uint64, tag = "4")]
-    pub lag_ms: u64,
-    /// The lag above which the cluster warns.
-    #[prost(uint64, tag = "5")]
-    pub max_lag_ms: u64,
-    /// The id of the backup that it holds.
-    #[prost(string, optional, tag = "6")]
-    pub backup: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the cluster that made that backup.
-    #[prost(string, optional, tag = "7")]
-    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
-    /// Why the latest update failed, if it did.
-    #[prost(string, optional, tag = "8")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the other cluster took the snapshot of that backup.
-    #[prost(uint64, optional, tag = "9")]
-    pub taken_ms: ::core::option::Option<u64>,
-    /// When the standby had that backup completely.
-    #[prost(uint64, optional, tag = "10")]
-    pub synced_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Standby {
-    const NAME: &'static str = "Standby";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standby".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standby".into()
-    }
-}
-/// The rules that select which snapshots of a policy are retained.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Retention {
-    /// Number of most recent snapshots to retain.
-    #[prost(uint32, tag = "1")]
-    pub last: u32,
-    /// Number of hours for which one snapshot each is retained.
-    #[prost(uint32, tag = "2")]
-    pub hourly: u32,
-    /// Number of days for which one snapshot each is retained.
-    #[prost(uint32, tag = "3")]
-    pub daily: u32,
-    /// Number of weeks for which one snapshot each is retained.
-    #[prost(uint32, tag = "4")]
-    pub weekly: u32,
-    /// Number of months for which one snapshot each is retained.
-    #[prost(uint32, tag = "5")]
-    pub monthly: u32,
-    /// Number of years for which one snapshot each is retained.
-    #[prost(uint32, tag = "6")]
-    pub yearly: u32,
-}
-impl ::prost::Name for Retention {
-    const NAME: &'static str = "Retention";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Retention".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Retention".into()
-    }
-}
-/// The request of a call that needs only the name of its object.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NameRequest {
-    /// The name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for NameRequest {
-    const NAME: &'static str = "NameRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.NameRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.NameRequest".into()
-    }
-}
-/// The request of a call without arguments.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ActionRequest {
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "1")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for ActionRequest {
-    const NAME: &'static str = "ActionRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ActionRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ActionRequest".into()
-    }
-}
-/// The response to a change of backups, standbys, tiers or the read cache.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Accepted {
-    /// A sentence that reports the change. It is empty if the jobs report everything.
-    #[prost(string, tag = "1")]
-    pub message: ::prost::alloc::string::String,
-    /// The jobs that were started. `WatchJob` follows one.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
-    pub jobs: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for Accepted {
-    const NAME: &'static str = "Accepted";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Accepted".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Accepted".into()
-    }
-}
-/// Everything that is needed to open a repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RepositoryAccess {
-    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes mount.
-    #[prost(string, tag = "1")]
-    pub url: ::prost::alloc::string::String,
-    /// The key or passphrase that encrypts the repository. Keep a copy outside the cluster.
-    #[prost(string, tag = "2")]
-    pub key: ::prost::alloc::string::String,
-    /// The URL of the S3 server, unless it is Amazon's.
-    #[prost(string, optional, tag = "3")]
-    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
-    /// The S3 region.
-    #[prost(string, optional, tag = "4")]
-    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
-    /// The certificate of the S3 server or of its authority in PEM encoding, unless the hosts trust it.
-    #[prost(string, optional, tag = "5")]
-    pub ca_pem: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether the S3 server may be reached without TLS.
-    #[prost(bool, tag = "6")]
-    pub allow_http: bool,
-    /// The access key for S3.
-    #[prost(message, optional, tag = "7")]
-    pub credentials: ::core::option::Option<S3Credentials>,
-    /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
-    #[prost(uint64, optional, tag = "11")]
-    pub as_of_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for RepositoryAccess {
-    const NAME: &'static str = "RepositoryAccess";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RepositoryAccess".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RepositoryAccess".into()
-    }
-}
-/// An access key for S3.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct S3Credentials {
-    /// Its id.
-    #[prost(string, tag = "1")]
-    pub access_key_id: ::prost::alloc::string::String,
-    /// Its secret.
-    #[prost(string, tag = "2")]
-    pub secret_access_key: ::prost::alloc::string::String,
-}
-impl ::prost::Name for S3Credentials {
-    const NAME: &'static str = "S3Credentials";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.S3Credentials".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.S3Credentials".into()
-    }
-}
-/// Request of the `ShowRepositoryAccess` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowRepositoryAccessRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ShowRepositoryAccessRequest {
-    const NAME: &'static str = "ShowRepositoryAccessRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowRepositoryAccessRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowRepositoryAccessRequest".into()
-    }
-}
-/// Request of the `AddRepository` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddRepositoryRequest {
-    /// The name by which this cluster refers to the repository.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// How to open it.
-    #[prost(message, optional, tag = "2")]
-    pub access: ::core::option::Option<RepositoryAccess>,
-    /// Whether to create the repository. Otherwise it must exist.
-    #[prost(bool, tag = "3")]
-    pub create: bool,
-    /// The limit on the bytes per second of all jobs together.
-    #[prost(uint64, optional, tag = "4")]
-    pub bwlimit: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// For how many milliseconds S3 Object Lock protects each new backup.
-    #[prost(uint64, optional, tag = "11")]
-    pub lock_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for AddRepositoryRequest {
-    const NAME: &'static str = "AddRepositoryRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddRepositoryRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddRepositoryRequest".into()
-    }
-}
-/// Request of the `SetRepository` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetRepositoryRequest {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The new access key.
-    #[prost(message, optional, tag = "2")]
-    pub credentials: ::core::option::Option<S3Credentials>,
-    /// The new limit on the bytes per second of all jobs together, or 0 for none.
-    #[prost(uint64, optional, tag = "3")]
-    pub bwlimit: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// The new `s3://BUCKET/PREFIX` or directory.
-    #[prost(string, optional, tag = "5")]
-    pub url: ::core::option::Option<::prost::alloc::string::String>,
-    /// The new URL of the S3 server, or empty for Amazon's.
-    #[prost(string, optional, tag = "6")]
-    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
-    /// The new S3 region, or empty for the default.
-    #[prost(string, optional, tag = "7")]
-    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
-    /// The new certificate of the S3 server or of its authority in PEM encoding, or empty for none.
-    #[prost(string, optional, tag = "8")]
-    pub ca_pem: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether the S3 server may be reached without TLS.
-    #[prost(bool, optional, tag = "9")]
-    pub allow_http: ::core::option::Option<bool>,
-    /// Accept the new address even if backups are missing there.
-    #[prost(bool, tag = "10")]
-    pub force: bool,
-}
-impl ::prost::Name for SetRepositoryRequest {
-    const NAME: &'static str = "SetRepositoryRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetRepositoryRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetRepositoryRequest".into()
-    }
-}
-/// Request of the `ListBackups` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListBackupsRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// The id of a backup, the name of a volume, or `VOLUME@SNAPSHOT`. The default is all backups.
-    #[prost(string, optional, tag = "2")]
-    pub name: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ListBackupsRequest {
-    const NAME: &'static str = "ListBackupsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListBackupsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListBackupsRequest".into()
-    }
-}
-/// Backups in one repository, as of the last time that a backup daemon listed them.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Backups {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// The newest 400 backups of each volume, by volume and oldest first.
-    #[prost(message, repeated, tag = "2")]
-    pub backups: ::prost::alloc::vec::Vec<VolumeBackup>,
-    /// The number of older ones, which only `blockctl backup list --url` shows.
-    #[prost(uint64, tag = "3")]
-    pub omitted: u64,
-    /// The ids of the backups that are too damaged to tell their volume.
-    #[prost(string, repeated, tag = "4")]
-    pub unreadable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for Backups {
-    const NAME: &'static str = "Backups";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Backups".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Backups".into()
-    }
-}
-/// A list of backup daemons.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupDaemons {
-    /// The daemons, by node.
-    #[prost(message, repeated, tag = "1")]
-    pub daemons: ::prost::alloc::vec::Vec<BackupDaemon>,
-}
-impl ::prost::Name for BackupDaemons {
-    const NAME: &'static str = "BackupDaemons";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupDaemons".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupDaemons".into()
-    }
-}
-/// The backup daemon of one node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupDaemon {
-    /// Name of the node.
-    #[prost(string, tag = "1")]
+    pub seconds_left: ::core::option::Option<u64>,
+    /// For a drain, the number of replicas that still have to move.
+    #[prost(uint64, tag = "11")]
+    pub replicas_left: u64,
+    /// The node whose backup daemon has claimed the job most recently, if any.
+    #[prost(string, tag = "12")]
     pub node: ::prost::alloc::string::String,
-    /// The Unix socket on which it serves backups over NBD.
-    #[prost(string, tag = "2")]
-    pub socket: ::prost::alloc::string::String,
-    /// The state of its cache, once it has used that.
-    #[prost(message, optional, tag = "3")]
-    pub cache: ::core::option::Option<CacheStats>,
-}
-impl ::prost::Name for BackupDaemon {
-    const NAME: &'static str = "BackupDaemon";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupDaemon".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupDaemon".into()
-    }
-}
-/// Request of the `StartBackup` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StartBackupRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// The volumes, or existing snapshots as `VOLUME@SNAPSHOT`.
-    #[prost(string, repeated, tag = "2")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether the volumes are snapshotted at the same instant, by one job.
-    #[prost(bool, tag = "3")]
-    pub group: bool,
-    /// Whether to read all data, and not only the changes.
-    #[prost(bool, tag = "4")]
-    pub full: bool,
-    /// Whether to back up the cluster's metadata too. Only for administrators of the cluster.
-    #[prost(bool, tag = "5")]
-    pub metadata: bool,
-    /// Whether to continue the backups that another cluster has made under the same names. That cluster can then add no
-    /// more. Only for administrators of the cluster.
-    #[prost(bool, tag = "6")]
-    pub take_over: bool,
-    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "7")]
-    pub bwlimit: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "8")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for StartBackupRequest {
-    const NAME: &'static str = "StartBackupRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StartBackupRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StartBackupRequest".into()
-    }
-}
-/// Request of the `StartRestore` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StartRestoreRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// The id of a backup, the name of a volume for its newest backup, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "2")]
-    pub backup: ::prost::alloc::string::String,
-    /// The name of the new volume.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// Its size in bytes. The default is that of the backup.
-    #[prost(uint64, optional, tag = "4")]
-    pub size: ::core::option::Option<u64>,
-    /// Properties that replace those in the backup. Only for administrators of the cluster.
-    #[prost(btree_map = "string, string", tag = "5")]
-    pub properties: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "6")]
-    pub bwlimit: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "7")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// The volume whose place the new one will take. If the backup is one of its own, its retention and its standbys
-    /// pass to the new volume.
-    #[prost(string, optional, tag = "8")]
-    pub replaces: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for StartRestoreRequest {
-    const NAME: &'static str = "StartRestoreRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StartRestoreRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StartRestoreRequest".into()
-    }
-}
-/// Request of the `StartDrill` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StartDrillRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// The id of a backup, the name of a volume for its newest backup, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "2")]
-    pub backup: ::prost::alloc::string::String,
-    /// The name of a hook that checks the restored volume.
-    #[prost(string, optional, tag = "3")]
-    pub command: ::core::option::Option<::prost::alloc::string::String>,
-    /// How long the hook may run. The default is an hour.
-    #[prost(uint64, optional, tag = "4")]
-    pub timeout_ms: ::core::option::Option<u64>,
-    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "5")]
-    pub bwlimit: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for StartDrillRequest {
-    const NAME: &'static str = "StartDrillRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StartDrillRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StartDrillRequest".into()
-    }
-}
-/// Request of the `VerifyBackups` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VerifyBackupsRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// The id of a backup, or the name of a volume for all its backups. The default is all backups.
-    #[prost(string, optional, tag = "2")]
-    pub backup: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether to check only that the data exists, without reading it.
-    #[prost(bool, tag = "3")]
-    pub quick: bool,
-    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "4")]
-    pub bwlimit: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for VerifyBackupsRequest {
-    const NAME: &'static str = "VerifyBackupsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VerifyBackupsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VerifyBackupsRequest".into()
-    }
-}
-/// Request of the `PruneBackups` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PruneBackupsRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// The volume whose backups are deleted unless `keep` retains them.
-    #[prost(string, optional, tag = "2")]
-    pub volume: ::core::option::Option<::prost::alloc::string::String>,
-    /// The backups of that volume to retain.
-    #[prost(message, optional, tag = "3")]
-    pub keep: ::core::option::Option<Retention>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether to upgrade the repository first to format 3, which has packs and patches.
-    #[prost(bool, tag = "11")]
-    pub upgrade_format: bool,
-}
-impl ::prost::Name for PruneBackupsRequest {
-    const NAME: &'static str = "PruneBackupsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PruneBackupsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PruneBackupsRequest".into()
-    }
-}
-/// Request of the `DeleteBackups` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteBackupsRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// The ids of the backups.
-    #[prost(string, repeated, tag = "2")]
-    pub backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeleteBackupsRequest {
-    const NAME: &'static str = "DeleteBackupsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeleteBackupsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeleteBackupsRequest".into()
-    }
-}
-/// The settings of a backup policy.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupPolicySpec {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "2")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// A volume's name must match one of these patterns, unless there are none.
-    #[prost(string, repeated, tag = "3")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The conditions on the labels of its volumes. A policy needs patterns or a selector.
-    #[prost(string, optional, tag = "4")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether its volumes are snapshotted at the same instant.
-    #[prost(bool, tag = "5")]
-    pub group: bool,
-    /// When it runs, in the syntax of a snapshot policy.
-    #[prost(string, tag = "6")]
-    pub schedule: ::prost::alloc::string::String,
-    /// Which backups of each volume it retains. Without any rule, it retains all.
-    #[prost(message, optional, tag = "7")]
-    pub keep: ::core::option::Option<Retention>,
-    /// How many of its snapshots of each volume stay in the cluster. One always does.
-    #[prost(uint32, tag = "8")]
-    pub keep_local: u32,
-    /// The name of the hook that runs before the snapshot.
-    #[prost(string, optional, tag = "9")]
-    pub freeze: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the hook that runs after the snapshot.
-    #[prost(string, optional, tag = "10")]
-    pub thaw: ::core::option::Option<::prost::alloc::string::String>,
-    /// How long each of these hooks may run. The default is a minute.
-    #[prost(uint64, optional, tag = "11")]
-    pub hook_timeout_ms: ::core::option::Option<u64>,
-    /// When the newest backup of each volume is tested.
-    #[prost(string, optional, tag = "12")]
-    pub drill_schedule: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the hook that checks the restored volume in a drill.
-    #[prost(string, optional, tag = "13")]
-    pub drill_command: ::core::option::Option<::prost::alloc::string::String>,
-    /// How long that hook may run. The default is an hour.
-    #[prost(uint64, optional, tag = "14")]
-    pub drill_timeout_ms: ::core::option::Option<u64>,
-    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "15")]
-    pub bwlimit: ::core::option::Option<u64>,
-}
-impl ::prost::Name for BackupPolicySpec {
-    const NAME: &'static str = "BackupPolicySpec";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicySpec".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicySpec".into()
-    }
-}
-/// A policy that backs up volumes on a schedule.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupPolicy {
-    /// Its settings.
-    #[prost(message, optional, tag = "1")]
-    pub spec: ::core::option::Option<BackupPolicySpec>,
-    /// The volumes that it selects now.
-    #[prost(message, repeated, tag = "2")]
-    pub selected: ::prost::alloc::vec::Vec<SelectedVolume>,
-    /// When it last ran, if ever.
-    #[prost(uint64, tag = "3")]
-    pub last_run_ms: u64,
-    /// When it runs next.
-    #[prost(uint64, optional, tag = "4")]
-    pub next_run_ms: ::core::option::Option<u64>,
-    /// Whether any of its backups is overdue.
-    #[prost(bool, tag = "5")]
-    pub overdue: bool,
-    /// Whether any of its drills is overdue.
-    #[prost(bool, tag = "6")]
-    pub drill_overdue: bool,
-}
-impl ::prost::Name for BackupPolicy {
-    const NAME: &'static str = "BackupPolicy";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicy".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicy".into()
-    }
-}
-/// A volume of a backup policy, with its results in the policy's repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SelectedVolume {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Its newest backup.
-    #[prost(message, optional, tag = "2")]
-    pub backup: ::core::option::Option<VolumeBackup>,
-    /// Why its latest backup failed, if it did.
-    #[prost(string, optional, tag = "3")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// Its latest drill.
-    #[prost(message, optional, tag = "4")]
-    pub drill: ::core::option::Option<Drill>,
-}
-impl ::prost::Name for SelectedVolume {
-    const NAME: &'static str = "SelectedVolume";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SelectedVolume".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SelectedVolume".into()
-    }
-}
-/// Request of the `SetBackupPolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetBackupPolicyRequest {
-    /// The settings.
-    #[prost(message, optional, tag = "1")]
-    pub spec: ::core::option::Option<BackupPolicySpec>,
-    /// Whether a policy with this name may exist. The new retention then applies to its backups.
-    #[prost(bool, tag = "2")]
-    pub replace: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetBackupPolicyRequest {
-    const NAME: &'static str = "SetBackupPolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetBackupPolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetBackupPolicyRequest".into()
-    }
-}
-/// How the standbys of one repository are kept current.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StandbySource {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// A new volume in the repository gets a standby if its name matches one of these.
-    #[prost(string, repeated, tag = "2")]
-    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The volumes that get none, because their standby was removed or promoted.
-    #[prost(string, repeated, tag = "3")]
-    pub excluded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How often the repository is checked for new backups.
-    #[prost(uint64, tag = "4")]
-    pub interval_ms: u64,
-}
-impl ::prost::Name for StandbySource {
-    const NAME: &'static str = "StandbySource";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StandbySource".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StandbySource".into()
-    }
-}
-/// Request of the `AddStandbys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddStandbysRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// Names of volumes, or patterns with `*` and `?`.
-    #[prost(string, repeated, tag = "2")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
-    /// The call is refused if it selects any other existing volume.
-    #[prost(string, repeated, tag = "3")]
-    pub replace: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The lag above which the cluster warns. The default is 45 minutes.
-    #[prost(uint64, optional, tag = "4")]
-    pub max_lag_ms: ::core::option::Option<u64>,
-    /// How often the repository is checked for new backups. The default is a minute.
-    #[prost(uint64, optional, tag = "5")]
-    pub interval_ms: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AddStandbysRequest {
-    const NAME: &'static str = "AddStandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddStandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddStandbysRequest".into()
-    }
-}
-/// Request of the `SyncStandbys` and `RemoveStandbys` calls.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for StandbysRequest {
-    const NAME: &'static str = "StandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StandbysRequest".into()
-    }
-}
-/// Request of the `PromoteStandbys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PromoteStandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether to do without the repository. The other cluster then remains the owner of the backups.
-    #[prost(bool, tag = "2")]
-    pub offline: bool,
-    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
-    #[prost(bool, tag = "3")]
-    pub latest: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for PromoteStandbysRequest {
-    const NAME: &'static str = "PromoteStandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PromoteStandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PromoteStandbysRequest".into()
-    }
-}
-/// How well backups protect a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum CoverageState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// A policy selects it, and it has a backup.
-    Protected = 1,
-    /// A policy selects it, but it has no intact backup yet.
-    Waiting = 2,
-    /// A policy selects it, but a backup has failed or is overdue.
-    Behind = 3,
-    /// No policy selects it. It may have earlier or manual backups.
-    Unprotected = 4,
-    /// No policy can select it, for example because it is a standby or a cold volume.
-    Exempt = 5,
-    /// It was deleted, or belongs to another cluster. Restore it by the id of its backup, because its name may be reused.
-    Absent = 6,
-}
-impl CoverageState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "COVERAGE_STATE_UNSPECIFIED",
-            Self::Protected => "COVERAGE_STATE_PROTECTED",
-            Self::Waiting => "COVERAGE_STATE_WAITING",
-            Self::Behind => "COVERAGE_STATE_BEHIND",
-            Self::Unprotected => "COVERAGE_STATE_UNPROTECTED",
-            Self::Exempt => "COVERAGE_STATE_EXEMPT",
-            Self::Absent => "COVERAGE_STATE_ABSENT",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "COVERAGE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "COVERAGE_STATE_PROTECTED" => Some(Self::Protected),
-            "COVERAGE_STATE_WAITING" => Some(Self::Waiting),
-            "COVERAGE_STATE_BEHIND" => Some(Self::Behind),
-            "COVERAGE_STATE_UNPROTECTED" => Some(Self::Unprotected),
-            "COVERAGE_STATE_EXEMPT" => Some(Self::Exempt),
-            "COVERAGE_STATE_ABSENT" => Some(Self::Absent),
-            _ => None,
-        }
-    }
-}
-/// The state of a standby.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum StandbyState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Its data is within the allowed lag.
-    Current = 1,
-    /// Its data is older than the allowed lag.
-    Lagging = 2,
-    /// It has not received a backup yet.
-    Waiting = 3,
-    /// A newer backup is being copied into it.
-    Updating = 4,
-    /// Its latest update has failed.
-    Failed = 5,
-    /// It is becoming an ordinary volume.
-    Promoting = 6,
-}
-impl StandbyState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
-            Self::Current => "STANDBY_STATE_CURRENT",
-            Self::Lagging => "STANDBY_STATE_LAGGING",
-            Self::Waiting => "STANDBY_STATE_WAITING",
-            Self::Updating => "STANDBY_STATE_UPDATING",
-            Self::Failed => "STANDBY_STATE_FAILED",
-            Self::Promoting => "STANDBY_STATE_PROMOTING",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "STANDBY_STATE_CURRENT" => Some(Self::Current),
-            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
-            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
-            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
-            "STANDBY_STATE_FAILED" => Some(Self::Failed),
-            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
-            _ => None,
-        }
-    }
-}
-/// The properties and labels that a request gives to a volume.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeConfig {
-    /// The properties to set, including `class`.
-    #[prost(btree_map = "string, string", tag = "1")]
-    pub properties: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The labels to add or replace.
-    #[prost(btree_map = "string, string", tag = "2")]
-    pub labels: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The keys of the labels to remove.
-    #[prost(string, repeated, tag = "3")]
-    pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// For the backup daemons: the marks to set.
-    #[prost(message, optional, tag = "4")]
-    pub marks: ::core::option::Option<Marks>,
-    /// For the backup daemons: the marks to remove. Their values do not matter.
-    #[prost(message, optional, tag = "5")]
-    pub unmark: ::core::option::Option<Marks>,
-}
-impl ::prost::Name for VolumeConfig {
-    const NAME: &'static str = "VolumeConfig";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeConfig".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeConfig".into()
-    }
-}
-/// Request of the `SetProject` and `SetClass` calls.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetDefinitionRequest {
-    /// Name of the project or class.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether it may or must exist.
-    #[prost(enumeration = "WriteMode", tag = "2")]
-    pub mode: i32,
-    /// The properties to set.
-    #[prost(btree_map = "string, string", tag = "3")]
-    pub properties: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetDefinitionRequest {
-    const NAME: &'static str = "SetDefinitionRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetDefinitionRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetDefinitionRequest".into()
-    }
-}
-/// Request of the `DeleteProject` and `DeleteClass` calls.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteDefinitionRequest {
-    /// Name of the project or class.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeleteDefinitionRequest {
-    const NAME: &'static str = "DeleteDefinitionRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeleteDefinitionRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeleteDefinitionRequest".into()
-    }
-}
-/// Request of the `ListProjects` and `ListClasses` calls.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListDefinitionsRequest {}
-impl ::prost::Name for ListDefinitionsRequest {
-    const NAME: &'static str = "ListDefinitionsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListDefinitionsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListDefinitionsRequest".into()
-    }
-}
-/// A list of projects.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Projects {
-    /// The projects, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub definitions: ::prost::alloc::vec::Vec<Definition>,
-}
-impl ::prost::Name for Projects {
-    const NAME: &'static str = "Projects";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Projects".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Projects".into()
-    }
-}
-/// A list of classes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Classes {
-    /// The classes, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub definitions: ::prost::alloc::vec::Vec<Definition>,
-}
-impl ::prost::Name for Classes {
-    const NAME: &'static str = "Classes";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Classes".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Classes".into()
-    }
-}
-/// A project or a class.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Definition {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The properties that it sets, in canonical form.
-    #[prost(message, repeated, tag = "2")]
-    pub properties: ::prost::alloc::vec::Vec<Setting>,
-    /// True for a preset class that has not been changed.
-    #[prost(bool, tag = "3")]
-    pub preset: bool,
-    /// Number of its volumes, without those in the trash.
-    #[prost(uint64, tag = "4")]
-    pub volumes: u64,
-    /// The sum of their sizes in bytes.
-    #[prost(uint64, tag = "5")]
-    pub provisioned: u64,
-}
-impl ::prost::Name for Definition {
-    const NAME: &'static str = "Definition";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Definition".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Definition".into()
-    }
-}
-/// Request of the `GetProperties` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetPropertiesRequest {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for GetPropertiesRequest {
-    const NAME: &'static str = "GetPropertiesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GetPropertiesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GetPropertiesRequest".into()
-    }
-}
-/// The properties of a volume.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeProperties {
-    /// All properties, in the order of display. Instead of `expires_after` there is `expires`, which is a date.
-    #[prost(message, repeated, tag = "1")]
-    pub properties: ::prost::alloc::vec::Vec<PropertyValue>,
-}
-impl ::prost::Name for VolumeProperties {
-    const NAME: &'static str = "VolumeProperties";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeProperties".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeProperties".into()
-    }
-}
-/// The value of one property.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PropertyValue {
-    /// Name of the property.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// Its value, or `none`.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// `default`, `local`, `class NAME` or `project NAME`.
-    #[prost(string, tag = "3")]
-    pub source: ::prost::alloc::string::String,
-}
-impl ::prost::Name for PropertyValue {
-    const NAME: &'static str = "PropertyValue";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PropertyValue".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PropertyValue".into()
-    }
-}
-/// A setting of the cluster, or a property that a project or a class sets.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Setting {
-    /// Name of the setting.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// Value, formatted for display.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Setting {
-    const NAME: &'static str = "Setting";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Setting".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Setting".into()
-    }
-}
-/// How a write treats an existing project or class.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum WriteMode {
-    /// It must exist, and keeps the properties that the request does not mention.
-    Update = 0,
-    /// It must not exist.
-    Create = 1,
-    /// It is created if necessary, and loses the properties that the request does not mention.
-    Replace = 2,
-}
-impl WriteMode {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Update => "WRITE_MODE_UPDATE",
-            Self::Create => "WRITE_MODE_CREATE",
-            Self::Replace => "WRITE_MODE_REPLACE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "WRITE_MODE_UPDATE" => Some(Self::Update),
-            "WRITE_MODE_CREATE" => Some(Self::Create),
-            "WRITE_MODE_REPLACE" => Some(Self::Replace),
-            _ => None,
-        }
-    }
-}
-/// A structured error, carried in the details of a gRPC status.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ErrorDetail {
-    /// Stable error code, listed in docs/reference/errors.md. The value 1203 is displayed as E1203.
-    #[prost(uint32, tag = "1")]
-    pub code: u32,
-    /// What failed, for example `volume "v1" is attached on n3 (epoch 41)`.
-    #[prost(string, tag = "2")]
+    /// How often a backup daemon has claimed it.
+    #[prost(uint32, tag = "13")]
+    pub attempts: u32,
+    /// Whether it was asked to stop. It ends when a backup daemon has cleaned up.
+    #[prost(bool, tag = "14")]
+    pub cancel_requested: bool,
+    /// Its current step, or once it is done, its result. Only backup daemons and procedures report these.
+    #[prost(string, tag = "15")]
     pub message: ::prost::alloc::string::String,
-    /// Why it failed. May be empty.
-    #[prost(string, tag = "3")]
-    pub cause: ::prost::alloc::string::String,
-    /// What to do next, usually a command. May be empty.
-    #[prost(string, tag = "4")]
-    pub fix: ::prost::alloc::string::String,
-    /// Set if the metad that received the request is not the leader. Holds the leader's `host:port`, or is empty
-    /// if no leader is known.
-    #[prost(string, optional, tag = "5")]
-    pub leader: ::core::option::Option<::prost::alloc::string::String>,
-    /// Exit code that blockctl uses for this error.
-    #[prost(uint32, tag = "6")]
-    pub exit_code: u32,
+    /// The result of a backup daemon or a procedure for programs. Its form depends on the kind. Lists omit it.
+    #[prost(string, tag = "16")]
+    pub result: ::prost::alloc::string::String,
+    /// The error of a backup daemon's latest attempt, or of a procedure.
+    #[prost(message, optional, tag = "17")]
+    pub failure: ::core::option::Option<ErrorDetail>,
 }
-impl ::prost::Name for ErrorDetail {
-    const NAME: &'static str = "ErrorDetail";
+impl ::prost::Name for Job {
+    const NAME: &'static str = "Job";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ErrorDetail".into()
+        "blockd.v1.Job".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ErrorDetail".into()
+        "/blockd.v1.Job".into()
+    }
+}
+/// A list of jobs.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Jobs {
+    /// One entry per job.
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+}
+impl ::prost::Name for Jobs {
+    const NAME: &'static str = "Jobs";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Jobs".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Jobs".into()
+    }
+}
+/// Request of the `ListJobs` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListJobsRequest {}
+impl ::prost::Name for ListJobsRequest {
+    const NAME: &'static str = "ListJobsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListJobsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListJobsRequest".into()
+    }
+}
+/// Request of the `ShowJob` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowJobRequest {
+    /// Job id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+impl ::prost::Name for ShowJobRequest {
+    const NAME: &'static str = "ShowJobRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowJobRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowJobRequest".into()
+    }
+}
+/// Request of the `CancelJob` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelJobRequest {
+    /// Job id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CancelJobRequest {
+    const NAME: &'static str = "CancelJobRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CancelJobRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CancelJobRequest".into()
+    }
+}
+/// The progress of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum JobState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// No backup daemon has taken the job yet.
+    Queued = 1,
+    /// The job is in progress, or is blocked.
+    Running = 2,
+    /// The job has succeeded.
+    Done = 3,
+    /// A user has cancelled the job.
+    Cancelled = 4,
+    /// The job has ended without completing its work.
+    Failed = 5,
+    /// The job's volume was deleted.
+    Aborted = 6,
+}
+impl JobState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "JOB_STATE_UNSPECIFIED",
+            Self::Queued => "JOB_STATE_QUEUED",
+            Self::Running => "JOB_STATE_RUNNING",
+            Self::Done => "JOB_STATE_DONE",
+            Self::Cancelled => "JOB_STATE_CANCELLED",
+            Self::Failed => "JOB_STATE_FAILED",
+            Self::Aborted => "JOB_STATE_ABORTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "JOB_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "JOB_STATE_QUEUED" => Some(Self::Queued),
+            "JOB_STATE_RUNNING" => Some(Self::Running),
+            "JOB_STATE_DONE" => Some(Self::Done),
+            "JOB_STATE_CANCELLED" => Some(Self::Cancelled),
+            "JOB_STATE_FAILED" => Some(Self::Failed),
+            "JOB_STATE_ABORTED" => Some(Self::Aborted),
+            _ => None,
+        }
     }
 }
 /// Request of the `ListDevices` call.
@@ -3566,6 +2316,948 @@ impl ::prost::Name for DrillLoad {
         "/blockd.v1.DrillLoad".into()
     }
 }
+/// Request of the `ListPools` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListPoolsRequest {}
+impl ::prost::Name for ListPoolsRequest {
+    const NAME: &'static str = "ListPoolsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListPoolsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListPoolsRequest".into()
+    }
+}
+/// Request of the `ShowCapacity` call. It describes a new volume.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShowCapacityRequest {
+    /// The volume's project. If empty, it is the project to which the caller is confined, or else none.
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// The volume's own properties, such as `class` and `copies`. In a URL, they are a JSON object.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub properties: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+impl ::prost::Name for ShowCapacityRequest {
+    const NAME: &'static str = "ShowCapacityRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowCapacityRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowCapacityRequest".into()
+    }
+}
+/// The space for volumes of one kind. All amounts are in bytes, and count one copy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Capacity {
+    /// The pool of such volumes.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Their number of copies.
+    #[prost(uint32, tag = "2")]
+    pub copies: u32,
+    /// The data in the pool plus the data that still fits, but at most `quota`.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// `size` minus `available`.
+    #[prost(uint64, tag = "4")]
+    pub used: u64,
+    /// The data that guests can write to new volumes within the quota. It includes the space of the trash that gives way.
+    #[prost(uint64, tag = "5")]
+    pub available: u64,
+    /// The project's limit on the sum of the sizes of its volumes, if it has one.
+    #[prost(uint64, optional, tag = "6")]
+    pub quota: ::core::option::Option<u64>,
+    /// Whether some usage is estimated, because nodes have not reported it since an election or a restart.
+    #[prost(bool, tag = "7")]
+    pub provisional: bool,
+}
+impl ::prost::Name for Capacity {
+    const NAME: &'static str = "Capacity";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Capacity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Capacity".into()
+    }
+}
+/// Request of the `AssignDrives` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AssignDrivesRequest {
+    /// The pool that the drives join. It may be `default`.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Drive ids.
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub drives: ::prost::alloc::vec::Vec<u64>,
+    /// If true, the pool is created first and must not exist yet.
+    #[prost(bool, tag = "3")]
+    pub create: bool,
+    /// If not empty, the drives must be in this pool now.
+    #[prost(string, tag = "4")]
+    pub from: ::prost::alloc::string::String,
+    /// If true, the replicas on the drives stay, and volumes that then lie entirely in the pool join it. Otherwise a job
+    /// moves the replicas to the remaining drives of their own pools.
+    #[prost(bool, tag = "5")]
+    pub keep_data: bool,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AssignDrivesRequest {
+    const NAME: &'static str = "AssignDrivesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AssignDrivesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AssignDrivesRequest".into()
+    }
+}
+/// Request of the `DeletePool` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletePoolRequest {
+    /// Name of the pool.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeletePoolRequest {
+    const NAME: &'static str = "DeletePoolRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeletePoolRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeletePoolRequest".into()
+    }
+}
+/// Request of the `SetDriveMedia` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetDriveMediaRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// The media type. Without it, the detected type applies again.
+    #[prost(enumeration = "Media", tag = "302")]
+    pub media: i32,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetDriveMediaRequest {
+    const NAME: &'static str = "SetDriveMediaRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetDriveMediaRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetDriveMediaRequest".into()
+    }
+}
+/// Request of the `MoveVolume` call. The parts of the placement that are not given stay as they are.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveVolumeRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The new pool.
+    #[prost(string, tag = "2")]
+    pub pool: ::prost::alloc::string::String,
+    /// The new failure domain.
+    #[prost(enumeration = "FailureDomain", tag = "303")]
+    pub failure_domain: i32,
+    /// The zones that may hold replicas.
+    #[prost(string, repeated, tag = "4")]
+    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// If true, every zone may hold replicas.
+    #[prost(bool, tag = "5")]
+    pub all_zones: bool,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for MoveVolumeRequest {
+    const NAME: &'static str = "MoveVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MoveVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MoveVolumeRequest".into()
+    }
+}
+/// Where the replicas of a volume belong, and how far they are there.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Placement {
+    /// Name of the pool. During a move, this and the next two fields describe the destination.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// The unit of which each holds only one copy of a chunk.
+    #[prost(enumeration = "FailureDomain", tag = "302")]
+    pub failure_domain: i32,
+    /// The zones that may hold replicas. If empty, all may.
+    #[prost(string, repeated, tag = "3")]
+    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of replicas that are elsewhere.
+    #[prost(uint64, tag = "4")]
+    pub misplaced_replicas: u64,
+    /// Id of the volume's running move.
+    #[prost(uint64, optional, tag = "5")]
+    pub job: ::core::option::Option<u64>,
+    /// The other pools that hold data which the volume inherits from its parents.
+    #[prost(string, repeated, tag = "6")]
+    pub inherited_pools: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Placement {
+    const NAME: &'static str = "Placement";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Placement".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Placement".into()
+    }
+}
+/// Request of the `ReserveSpace` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveSpaceRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The data that is still to be written, counted once. 0 ends the reservation.
+    #[prost(uint64, tag = "2")]
+    pub remaining_bytes: u64,
+}
+impl ::prost::Name for ReserveSpaceRequest {
+    const NAME: &'static str = "ReserveSpaceRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReserveSpaceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReserveSpaceRequest".into()
+    }
+}
+/// Request of the `ListNodes` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNodesRequest {}
+impl ::prost::Name for ListNodesRequest {
+    const NAME: &'static str = "ListNodesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListNodesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListNodesRequest".into()
+    }
+}
+/// A list of nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Nodes {
+    /// One entry per node.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<Node>,
+}
+impl ::prost::Name for Nodes {
+    const NAME: &'static str = "Nodes";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Nodes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Nodes".into()
+    }
+}
+/// A storage node as metad sees it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Node {
+    /// Node id.
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    /// Node name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Failure domain that contains the node, such as a rack. Empty if there is none.
+    #[prost(string, tag = "3")]
+    pub zone: ::prost::alloc::string::String,
+    /// Address at which other nodes reach this node for replication, as `host:port`.
+    #[prost(string, tag = "4")]
+    pub data_address: ::prost::alloc::string::String,
+    /// Whether metad considers the node up.
+    #[prost(bool, tag = "5")]
+    pub up: bool,
+    /// When it went down, in Unix milliseconds. Unset while it is up.
+    #[prost(uint64, optional, tag = "6")]
+    pub down_since_ms: ::core::option::Option<u64>,
+    /// Whether replicas are being moved off the node.
+    #[prost(bool, tag = "7")]
+    pub draining: bool,
+    /// Ids of the node's drives.
+    #[prost(uint64, repeated, packed = "false", tag = "8")]
+    pub drives: ::prost::alloc::vec::Vec<u64>,
+    /// Number of chunk replicas on the node.
+    #[prost(uint64, tag = "9")]
+    pub replicas: u64,
+    /// Number of sessions that run on the node.
+    #[prost(uint32, tag = "10")]
+    pub sessions: u32,
+    /// Capacity in bytes.
+    #[prost(uint64, tag = "11")]
+    pub capacity: u64,
+    /// Allocated space in bytes.
+    #[prost(uint64, tag = "12")]
+    pub used: u64,
+    /// Number of times that the node went down in quick succession.
+    #[prost(uint32, tag = "13")]
+    pub flap_count: u32,
+    /// Set while flap damping treats the node as down although it sends heartbeats. Holds the remaining time in
+    /// milliseconds.
+    #[prost(uint64, optional, tag = "14")]
+    pub held_out_ms: ::core::option::Option<u64>,
+    /// When the node's maintenance began, in Unix milliseconds. Unset if it is not in maintenance.
+    #[prost(uint64, optional, tag = "160")]
+    pub maintenance_since_ms: ::core::option::Option<u64>,
+    /// A summary of `up`, `draining`, `replicas` and flap damping.
+    #[prost(enumeration = "NodeState", tag = "300")]
+    pub state: i32,
+    /// Whether the node is in maintenance.
+    #[prost(bool, tag = "301")]
+    pub maintenance: bool,
+}
+impl ::prost::Name for Node {
+    const NAME: &'static str = "Node";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Node".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Node".into()
+    }
+}
+/// Request of the `ShowNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowNodeRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShowNodeRequest {
+    const NAME: &'static str = "ShowNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowNodeRequest".into()
+    }
+}
+/// Request of the `AddNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddNodeRequest {
+    /// Node name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Failure domain that contains the node, such as a rack. Empty if there is none.
+    #[prost(string, tag = "2")]
+    pub zone: ::prost::alloc::string::String,
+    /// Address at which other nodes reach this node for replication, as `host:port`.
+    #[prost(string, tag = "3")]
+    pub data_address: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AddNodeRequest {
+    const NAME: &'static str = "AddNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddNodeRequest".into()
+    }
+}
+/// Request of the `DrainNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainNodeRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// True to drain the node, false to return it to service.
+    #[prost(bool, tag = "2")]
+    pub drain: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DrainNodeRequest {
+    const NAME: &'static str = "DrainNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DrainNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DrainNodeRequest".into()
+    }
+}
+/// Response of the `DrainNode` and `DrainDrive` calls.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainResponse {
+    /// The job that moves the replicas. Unset if the node or drive was returned to service.
+    #[prost(message, optional, tag = "1")]
+    pub job: ::core::option::Option<Job>,
+}
+impl ::prost::Name for DrainResponse {
+    const NAME: &'static str = "DrainResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DrainResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DrainResponse".into()
+    }
+}
+/// Request of the `Balance` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BalanceRequest {
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "1")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for BalanceRequest {
+    const NAME: &'static str = "BalanceRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BalanceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BalanceRequest".into()
+    }
+}
+/// Request of the `RenameNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenameNodeRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The new name. No other node or witness may have it.
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RenameNodeRequest {
+    const NAME: &'static str = "RenameNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RenameNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RenameNodeRequest".into()
+    }
+}
+/// Request of the `ReadmitNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadmitNodeRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ReadmitNodeRequest {
+    const NAME: &'static str = "ReadmitNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReadmitNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReadmitNodeRequest".into()
+    }
+}
+/// Request of the `SetMaintenance` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetMaintenanceRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// True starts the maintenance, and false ends it.
+    #[prost(bool, tag = "2")]
+    pub on: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetMaintenanceRequest {
+    const NAME: &'static str = "SetMaintenanceRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetMaintenanceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetMaintenanceRequest".into()
+    }
+}
+/// Request of the `RemoveNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNodeRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RemoveNodeRequest {
+    const NAME: &'static str = "RemoveNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemoveNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemoveNodeRequest".into()
+    }
+}
+/// Request of the `CheckStop` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckStopRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+}
+impl ::prost::Name for CheckStopRequest {
+    const NAME: &'static str = "CheckStopRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CheckStopRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CheckStopRequest".into()
+    }
+}
+/// The consequences of stopping a node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StopCheck {
+    /// Node id.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// Node name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the node is up.
+    #[prost(bool, tag = "3")]
+    pub up: bool,
+    /// True if `losses` and `metads` are both empty.
+    #[prost(bool, tag = "4")]
+    pub ok: bool,
+    /// The volumes that would be affected.
+    #[prost(message, repeated, tag = "5")]
+    pub losses: ::prost::alloc::vec::Vec<StopLoss>,
+    /// Names of the volumes whose guests are attached on the node.
+    #[prost(string, repeated, tag = "6")]
+    pub guests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Ids of the metads on the same machine without which the Raft group would lose its quorum. Machines are
+    /// identified by their names and addresses.
+    #[prost(uint64, repeated, tag = "7")]
+    pub metads: ::prost::alloc::vec::Vec<u64>,
+    /// Names of the volumes that would continue on a single copy. They do not affect `ok`.
+    #[prost(string, repeated, tag = "70")]
+    pub single_copy: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for StopCheck {
+    const NAME: &'static str = "StopCheck";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StopCheck".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StopCheck".into()
+    }
+}
+/// How stopping a node would affect one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopLoss {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Number of affected chunks.
+    #[prost(uint32, tag = "2")]
+    pub chunks: u32,
+    /// Human-readable description of the impact.
+    #[prost(string, tag = "3")]
+    pub impact: ::prost::alloc::string::String,
+    /// The kind of impact.
+    #[prost(enumeration = "ImpactKind", tag = "4")]
+    pub kind: i32,
+}
+impl ::prost::Name for StopLoss {
+    const NAME: &'static str = "StopLoss";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StopLoss".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StopLoss".into()
+    }
+}
+/// Request of the `AddDrive` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddDriveToNodeRequest {
+    /// Node id.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// Drive id.
+    #[prost(uint64, tag = "2")]
+    pub drive: u64,
+    /// Capacity in bytes.
+    #[prost(uint64, tag = "3")]
+    pub capacity: u64,
+    /// Path of the block device or file on its node.
+    #[prost(string, tag = "4")]
+    pub path: ::prost::alloc::string::String,
+}
+impl ::prost::Name for AddDriveToNodeRequest {
+    const NAME: &'static str = "AddDriveToNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddDriveToNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddDriveToNodeRequest".into()
+    }
+}
+/// A named set of drives.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Pool {
+    /// Name of the pool.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Ids of its drives.
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub drives: ::prost::alloc::vec::Vec<u64>,
+    /// The known media types of those drives.
+    #[prost(enumeration = "Media", repeated, tag = "303")]
+    pub media: ::prost::alloc::vec::Vec<i32>,
+    /// Number of its volumes, excluding the trash.
+    #[prost(uint32, tag = "4")]
+    pub volumes: u32,
+    /// Its capacity, without a forecast.
+    #[prost(message, optional, tag = "5")]
+    pub capacity: ::core::option::Option<CapacitySummary>,
+}
+impl ::prost::Name for Pool {
+    const NAME: &'static str = "Pool";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Pool".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Pool".into()
+    }
+}
+/// A list of pools.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Pools {
+    /// One entry per pool, beginning with `default`.
+    #[prost(message, repeated, tag = "1")]
+    pub pools: ::prost::alloc::vec::Vec<Pool>,
+}
+impl ::prost::Name for Pools {
+    const NAME: &'static str = "Pools";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Pools".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Pools".into()
+    }
+}
+/// Request of the `ListDrives` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDrivesRequest {}
+impl ::prost::Name for ListDrivesRequest {
+    const NAME: &'static str = "ListDrivesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListDrivesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListDrivesRequest".into()
+    }
+}
+/// A list of drives.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Drives {
+    /// One entry per drive.
+    #[prost(message, repeated, tag = "1")]
+    pub drives: ::prost::alloc::vec::Vec<Drive>,
+}
+impl ::prost::Name for Drives {
+    const NAME: &'static str = "Drives";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Drives".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Drives".into()
+    }
+}
+/// Request of the `ShowDrive` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+}
+impl ::prost::Name for ShowDriveRequest {
+    const NAME: &'static str = "ShowDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowDriveRequest".into()
+    }
+}
+/// A drive as metad sees it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Drive {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Id of the node that has the drive.
+    #[prost(uint32, tag = "2")]
+    pub node: u32,
+    /// Name of that node.
+    #[prost(string, tag = "3")]
+    pub node_name: ::prost::alloc::string::String,
+    /// Path of the block device or file on its node.
+    #[prost(string, tag = "4")]
+    pub path: ::prost::alloc::string::String,
+    /// Its state. A drive with several slices has the most serious state of any of them.
+    #[prost(enumeration = "DriveState", tag = "305")]
+    pub state: i32,
+    /// When it went down, in Unix milliseconds. Unset while it is up.
+    #[prost(uint64, optional, tag = "6")]
+    pub down_since_ms: ::core::option::Option<u64>,
+    /// Capacity in bytes.
+    #[prost(uint64, tag = "7")]
+    pub capacity: u64,
+    /// Allocated space in bytes.
+    #[prost(uint64, tag = "8")]
+    pub used: u64,
+    /// Bytes that were added to the device and that the drive does not use until `GrowDrive` is called.
+    #[prost(uint64, tag = "90")]
+    pub grown_by: u64,
+    /// Number of chunk replicas on the drive.
+    #[prost(uint64, tag = "9")]
+    pub replicas: u64,
+    /// Number of volumes with a replica on the drive.
+    #[prost(uint32, tag = "10")]
+    pub volumes: u32,
+    /// Number of bad blocks that have not been repaired yet.
+    #[prost(uint64, tag = "30")]
+    pub bad_blocks: u64,
+    /// Progress of the current scrub pass in percent, if known.
+    #[prost(uint32, optional, tag = "31")]
+    pub scrub_percent: ::core::option::Option<u32>,
+    /// Name of the drive's pool.
+    #[prost(string, tag = "185")]
+    pub pool: ::prost::alloc::string::String,
+    /// The media type, if it is known.
+    #[prost(enumeration = "Media", tag = "486")]
+    pub media: i32,
+    /// The slices, if the drive has several. The other fields describe them together.
+    #[prost(message, repeated, tag = "230")]
+    pub slices: ::prost::alloc::vec::Vec<DriveSlice>,
+    /// The disk that held the drive at its latest mount. It stays known after the disk or its host has failed.
+    #[prost(message, optional, tag = "240")]
+    pub hardware: ::core::option::Option<DriveHardware>,
+    /// The median time that the drive takes to make a small write durable, in microseconds. Unset until it has had
+    /// enough writes since its mount.
+    #[prost(uint32, optional, tag = "246")]
+    pub flush_micros: ::core::option::Option<u32>,
+    /// Whether its flushes are so much slower than others in its pool that volumes with `latency=low` avoid it.
+    #[prost(bool, tag = "247")]
+    pub slow_flushes: bool,
+}
+impl ::prost::Name for Drive {
+    const NAME: &'static str = "Drive";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Drive".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Drive".into()
+    }
+}
+/// A part of a drive that has its own journal, and that one shard serves.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DriveSlice {
+    /// Id of the slice. The first slice has the id of the drive.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Its state.
+    #[prost(enumeration = "DriveState", tag = "302")]
+    pub state: i32,
+    /// Capacity in bytes.
+    #[prost(uint64, tag = "3")]
+    pub capacity: u64,
+    /// Allocated space in bytes.
+    #[prost(uint64, tag = "4")]
+    pub used: u64,
+    /// Number of chunk replicas on the slice.
+    #[prost(uint64, tag = "5")]
+    pub replicas: u64,
+}
+impl ::prost::Name for DriveSlice {
+    const NAME: &'static str = "DriveSlice";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveSlice".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveSlice".into()
+    }
+}
+/// Request of the `DrainDrive` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// True to drain the drive, false to return it to service.
+    #[prost(bool, tag = "2")]
+    pub drain: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DrainDriveRequest {
+    const NAME: &'static str = "DrainDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DrainDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DrainDriveRequest".into()
+    }
+}
+/// Request of the `RemoveDrive` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RemoveDriveRequest {
+    const NAME: &'static str = "RemoveDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemoveDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemoveDriveRequest".into()
+    }
+}
+/// Request of the `GrowDrive` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GrowDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// If not empty, the added space is used even if it holds a file system or other known data. The text is logged as
+    /// the reason.
+    #[prost(string, tag = "2")]
+    pub force: ::prost::alloc::string::String,
+}
+impl ::prost::Name for GrowDriveRequest {
+    const NAME: &'static str = "GrowDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GrowDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GrowDriveRequest".into()
+    }
+}
+/// Request of the `PlanProcedure` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanProcedureRequest {
+    /// `reboot`, `shutdown` or `fire-drill`.
+    #[prost(enumeration = "JobKind", tag = "1")]
+    pub kind: i32,
+    /// The node to reboot. Empty for the other kinds.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PlanProcedureRequest {
+    const NAME: &'static str = "PlanProcedureRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanProcedureRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanProcedureRequest".into()
+    }
+}
+/// The effects of a procedure, for the administrator to confirm.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProcedurePlan {
+    /// The names of the nodes that would stop, in order.
+    #[prost(string, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Sentences that say what would happen, what guests would notice, and which nodes would be skipped.
+    #[prost(string, repeated, tag = "2")]
+    pub effects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ProcedurePlan {
+    const NAME: &'static str = "ProcedurePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ProcedurePlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ProcedurePlan".into()
+    }
+}
+/// Request of the `StartProcedure` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartProcedureRequest {
+    /// As in `PlanProcedureRequest`.
+    #[prost(enumeration = "JobKind", tag = "1")]
+    pub kind: i32,
+    /// As in `PlanProcedureRequest`.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original job.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StartProcedureRequest {
+    const NAME: &'static str = "StartProcedureRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartProcedureRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartProcedureRequest".into()
+    }
+}
 /// The subject of a `HostOrder`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3635,878 +3327,857 @@ impl HostAction {
         }
     }
 }
-/// Request of the `ListKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListKeysRequest {}
-impl ::prost::Name for ListKeysRequest {
-    const NAME: &'static str = "ListKeysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListKeysRequest".into()
+/// The state of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NodeState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The node is in service.
+    Up = 1,
+    /// Replicas are being moved off the node.
+    Draining = 2,
+    /// The node accepts no replicas, and has none left.
+    Drained = 3,
+    /// The node has failed or is stopped.
+    Down = 4,
+    /// The node sends heartbeats, but counts as down because it has failed repeatedly.
+    Flapping = 5,
+}
+impl NodeState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "NODE_STATE_UNSPECIFIED",
+            Self::Up => "NODE_STATE_UP",
+            Self::Draining => "NODE_STATE_DRAINING",
+            Self::Drained => "NODE_STATE_DRAINED",
+            Self::Down => "NODE_STATE_DOWN",
+            Self::Flapping => "NODE_STATE_FLAPPING",
+        }
     }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListKeysRequest".into()
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NODE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "NODE_STATE_UP" => Some(Self::Up),
+            "NODE_STATE_DRAINING" => Some(Self::Draining),
+            "NODE_STATE_DRAINED" => Some(Self::Drained),
+            "NODE_STATE_DOWN" => Some(Self::Down),
+            "NODE_STATE_FLAPPING" => Some(Self::Flapping),
+            _ => None,
+        }
     }
 }
-/// The data keys, and whether the metads can unwrap them.
+/// The effect on a chunk of stopping a node, most severe first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ImpactKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The node has the only reachable in-sync replica.
+    Unavailable = 1,
+    /// The other replicas are in doubt after a power failure, and cannot be used without this one.
+    InDoubt = 2,
+    /// Fewer than `min_in_sync` replicas would remain, so writes would block.
+    BelowMin = 3,
+    /// Writes are already blocked, and wait for the replica on this node to resync.
+    ResyncInterrupted = 4,
+    /// A replica on another node is about to restore the full number of copies.
+    ResyncPending = 5,
+}
+impl ImpactKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "IMPACT_KIND_UNSPECIFIED",
+            Self::Unavailable => "IMPACT_KIND_UNAVAILABLE",
+            Self::InDoubt => "IMPACT_KIND_IN_DOUBT",
+            Self::BelowMin => "IMPACT_KIND_BELOW_MIN",
+            Self::ResyncInterrupted => "IMPACT_KIND_RESYNC_INTERRUPTED",
+            Self::ResyncPending => "IMPACT_KIND_RESYNC_PENDING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "IMPACT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "IMPACT_KIND_UNAVAILABLE" => Some(Self::Unavailable),
+            "IMPACT_KIND_IN_DOUBT" => Some(Self::InDoubt),
+            "IMPACT_KIND_BELOW_MIN" => Some(Self::BelowMin),
+            "IMPACT_KIND_RESYNC_INTERRUPTED" => Some(Self::ResyncInterrupted),
+            "IMPACT_KIND_RESYNC_PENDING" => Some(Self::ResyncPending),
+            _ => None,
+        }
+    }
+}
+/// The state of a drive, from the least to the most serious.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DriveState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The drive is in service.
+    Up = 1,
+    /// The drive accepts no replicas, and is being emptied.
+    Draining = 2,
+    /// The drive or its node has failed or is stopped.
+    Down = 3,
+    /// No mount of the drive has been confirmed yet.
+    Unconfirmed = 4,
+    /// The drive has returned with older contents than it had.
+    RolledBack = 5,
+}
+impl DriveState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DRIVE_STATE_UNSPECIFIED",
+            Self::Up => "DRIVE_STATE_UP",
+            Self::Draining => "DRIVE_STATE_DRAINING",
+            Self::Down => "DRIVE_STATE_DOWN",
+            Self::Unconfirmed => "DRIVE_STATE_UNCONFIRMED",
+            Self::RolledBack => "DRIVE_STATE_ROLLED_BACK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DRIVE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "DRIVE_STATE_UP" => Some(Self::Up),
+            "DRIVE_STATE_DRAINING" => Some(Self::Draining),
+            "DRIVE_STATE_DOWN" => Some(Self::Down),
+            "DRIVE_STATE_UNCONFIRMED" => Some(Self::Unconfirmed),
+            "DRIVE_STATE_ROLLED_BACK" => Some(Self::RolledBack),
+            _ => None,
+        }
+    }
+}
+/// Request of the `ListOrphans` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListOrphansRequest {}
+impl ::prost::Name for ListOrphansRequest {
+    const NAME: &'static str = "ListOrphansRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListOrphansRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListOrphansRequest".into()
+    }
+}
+/// Response of the `ListOrphans` call.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Keys {
-    /// The stored keys and the missing ones, by id.
+pub struct OrphanList {
+    /// Orphaned replicas, by drive.
     #[prost(message, repeated, tag = "1")]
-    pub keys: ::prost::alloc::vec::Vec<DataKey>,
-    /// The key file of each metad, as of this call.
+    pub drives: ::prost::alloc::vec::Vec<Orphans>,
+    /// Volumes that a recovery found and that are neither adopted nor discarded yet.
     #[prost(message, repeated, tag = "2")]
-    pub metads: ::prost::alloc::vec::Vec<MetadKeys>,
+    pub found: ::prost::alloc::vec::Vec<FoundVolume>,
 }
-impl ::prost::Name for Keys {
-    const NAME: &'static str = "Keys";
+impl ::prost::Name for OrphanList {
+    const NAME: &'static str = "OrphanList";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Keys".into()
+        "blockd.v1.OrphanList".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Keys".into()
+        "/blockd.v1.OrphanList".into()
     }
 }
-/// The data key of a volume, without its secret.
+/// A volume that drives reported to a restored metad, and that the restored metadata does not contain.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DataKey {
-    /// Its id, 16 hexadecimal digits.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// The wrapping key, such as `file:3fa9c2d1e07b5a64` or `vault:transit/blockd:v2`. Empty if the data key is missing.
-    #[prost(string, tag = "2")]
-    pub wrapping_key: ::prost::alloc::string::String,
-    /// The volume that the key belongs to, and the clones that inherit blocks from that volume.
-    #[prost(string, repeated, tag = "3")]
-    pub needed_by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for DataKey {
-    const NAME: &'static str = "DataKey";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DataKey".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DataKey".into()
-    }
-}
-/// The state of one metad's key file.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetadKeys {
-    /// The name of the metad's host.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// False if the metad did not respond. The other fields are then empty.
-    #[prost(bool, tag = "2")]
-    pub responded: bool,
-    /// The wrapping keys that its file lists, oldest first. The last one wraps new data keys.
-    #[prost(string, repeated, tag = "3")]
-    pub wrapping_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Why it could not unwrap all data keys. Empty if it could.
-    #[prost(string, tag = "4")]
-    pub error: ::prost::alloc::string::String,
-}
-impl ::prost::Name for MetadKeys {
-    const NAME: &'static str = "MetadKeys";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadKeys".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadKeys".into()
-    }
-}
-/// Request of the `RotateKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RotateKeysRequest {
-    /// If true, a key service is not asked to create a new version of its key first.
-    #[prost(bool, tag = "1")]
-    pub rewrap_only: bool,
-}
-impl ::prost::Name for RotateKeysRequest {
-    const NAME: &'static str = "RotateKeysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RotateKeysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RotateKeysRequest".into()
-    }
-}
-/// Response of the `RotateKeys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeysRotated {
-    /// The wrapping key that all data keys now have.
-    #[prost(string, tag = "1")]
-    pub wrapping_key: ::prost::alloc::string::String,
-    /// Number of data keys that had another one.
-    #[prost(uint64, tag = "2")]
-    pub rewrapped: u64,
-    /// Those other wrapping keys.
-    #[prost(string, repeated, tag = "3")]
-    pub replaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for KeysRotated {
-    const NAME: &'static str = "KeysRotated";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.KeysRotated".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.KeysRotated".into()
-    }
-}
-/// Request of the `ExportKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportKeysRequest {}
-impl ::prost::Name for ExportKeysRequest {
-    const NAME: &'static str = "ExportKeysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportKeysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportKeysRequest".into()
-    }
-}
-/// A file with wrapped data keys. It is the response of `ExportKeys` and the request of `ImportKeys`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyExport {
-    /// The contents of the file.
-    #[prost(string, tag = "1")]
-    pub text: ::prost::alloc::string::String,
-    /// Number of keys in it. `ImportKeys` ignores this field.
-    #[prost(uint64, tag = "2")]
-    pub keys: u64,
-}
-impl ::prost::Name for KeyExport {
-    const NAME: &'static str = "KeyExport";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.KeyExport".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.KeyExport".into()
-    }
-}
-/// Response of the `ImportKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeysImported {
-    /// Number of keys in the file.
+pub struct FoundVolume {
+    /// Branch id, which identifies the volume in `AdoptVolume` and `DiscardFound`.
     #[prost(uint64, tag = "1")]
-    pub keys: u64,
-    /// Number of those that the cluster did not have.
-    #[prost(uint64, tag = "2")]
-    pub added: u64,
+    pub branch: u64,
+    /// Volume name as stored on the drives.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Volume size in bytes.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// Branch id of the parent, or 0 if the volume is not a clone.
+    #[prost(uint64, tag = "4")]
+    pub parent: u64,
+    /// Number of replicas found.
+    #[prost(uint64, tag = "5")]
+    pub replicas: u64,
+    /// Why the volume cannot be adopted. Empty if it can.
+    #[prost(string, tag = "6")]
+    pub blocked_reason: ::prost::alloc::string::String,
 }
-impl ::prost::Name for KeysImported {
-    const NAME: &'static str = "KeysImported";
+impl ::prost::Name for FoundVolume {
+    const NAME: &'static str = "FoundVolume";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.KeysImported".into()
+        "blockd.v1.FoundVolume".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.KeysImported".into()
+        "/blockd.v1.FoundVolume".into()
     }
 }
-/// Request of the `EraseKey` call.
+/// Request of the `Backup` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRequest {
+    /// Allows a metad that is not the leader to respond. Its state may be out of date.
+    #[prost(bool, tag = "1")]
+    pub allow_stale: bool,
+}
+impl ::prost::Name for BackupRequest {
+    const NAME: &'static str = "BackupRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupRequest".into()
+    }
+}
+/// First message of a backup stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EraseKeyRequest {
-    /// The key's id.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// Request id.
+pub struct BackupHead {
+    /// Cluster id, 16 bytes, big-endian.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+    /// Cluster name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// When the backup was taken, in Unix milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub taken_ms: u64,
+    /// Index of the last command applied when the backup started.
+    #[prost(uint64, tag = "4")]
+    pub applied: u64,
+}
+impl ::prost::Name for BackupHead {
+    const NAME: &'static str = "BackupHead";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupHead".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupHead".into()
+    }
+}
+/// Last message of a backup stream.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupTail {
+    /// Total length of all chunks in bytes.
+    #[prost(uint64, tag = "1")]
+    pub length: u64,
+    /// CRC-32C of all chunks, concatenated.
+    #[prost(uint32, tag = "2")]
+    pub crc32c: u32,
+}
+impl ::prost::Name for BackupTail {
+    const NAME: &'static str = "BackupTail";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupTail".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupTail".into()
+    }
+}
+/// One message of a backup stream. The stream consists of a head, the chunks, and a tail. `Restore` takes the
+/// stream without its head.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPart {
+    /// Content of this stream message.
+    #[prost(oneof = "backup_part::Part", tags = "1, 2, 3")]
+    pub part: ::core::option::Option<backup_part::Part>,
+}
+/// Nested message and enum types in `BackupPart`.
+pub mod backup_part {
+    /// Content of this stream message.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Part {
+        /// The first message.
+        #[prost(message, tag = "1")]
+        Head(super::BackupHead),
+        /// The next bytes of the backup.
+        #[prost(bytes, tag = "2")]
+        Chunk(::prost::alloc::vec::Vec<u8>),
+        /// The last message.
+        #[prost(message, tag = "3")]
+        Tail(super::BackupTail),
+    }
+}
+impl ::prost::Name for BackupPart {
+    const NAME: &'static str = "BackupPart";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPart".into()
+    }
+}
+/// Request of the `RecoverFromDrives` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverRequest {
+    /// Id of the cluster to which the drives belong, 16 bytes, big-endian.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+    /// Name for the recovered cluster.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Name of this host in the cluster. If empty, the short host name is used.
+    #[prost(string, tag = "130")]
+    pub host_name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RecoverRequest {
+    const NAME: &'static str = "RecoverRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecoverRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecoverRequest".into()
+    }
+}
+/// The cluster that was restored or recovered.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreResponse {
+    /// Cluster id, 16 bytes, big-endian.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+    /// Cluster name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Number of volumes in the restored metadata.
+    #[prost(uint64, tag = "4")]
+    pub volumes: u64,
+}
+impl ::prost::Name for RestoreResponse {
+    const NAME: &'static str = "RestoreResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RestoreResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RestoreResponse".into()
+    }
+}
+/// Request of the `AdoptVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdoptVolumeRequest {
+    /// Branch id of the found volume.
+    #[prost(uint64, tag = "1")]
+    pub branch: u64,
+    /// Name for the volume. If empty, it keeps the name stored on the drives.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AdoptVolumeRequest {
+    const NAME: &'static str = "AdoptVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AdoptVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AdoptVolumeRequest".into()
+    }
+}
+/// Request of the `DiscardFound` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiscardFoundRequest {
+    /// Branch id of the found volume.
+    #[prost(uint64, tag = "1")]
+    pub branch: u64,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for EraseKeyRequest {
-    const NAME: &'static str = "EraseKeyRequest";
+impl ::prost::Name for DiscardFoundRequest {
+    const NAME: &'static str = "DiscardFoundRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EraseKeyRequest".into()
+        "blockd.v1.DiscardFoundRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EraseKeyRequest".into()
+        "/blockd.v1.DiscardFoundRequest".into()
     }
 }
-/// Asks for the cause of the cluster's problems.
+/// Request of the `LoseDrive` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DiagnoseRequest {
-    /// Judges only the path of this volume, and estimates its latency by stage.
-    #[prost(string, optional, tag = "1")]
-    pub volume: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for DiagnoseRequest {
-    const NAME: &'static str = "DiagnoseRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DiagnoseRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DiagnoseRequest".into()
-    }
-}
-/// The result for one area.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AreaCheck {
-    /// The area.
-    #[prost(enumeration = "Area", tag = "1")]
-    pub area: i32,
-    /// The worst result in the area.
-    #[prost(enumeration = "Grade", tag = "2")]
-    pub result: i32,
-    /// A summary of the measurements, if the area could be checked.
-    #[prost(string, optional, tag = "3")]
-    pub details: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for AreaCheck {
-    const NAME: &'static str = "AreaCheck";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AreaCheck".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AreaCheck".into()
-    }
-}
-/// One problem.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Finding {
-    /// A code that `blockctl explain` knows, such as `NODE_DOWN`.
-    #[prost(string, tag = "1")]
-    pub code: ::prost::alloc::string::String,
-    /// The area of the problem.
-    #[prost(enumeration = "Area", tag = "2")]
-    pub area: i32,
-    /// Either a warning or an error.
-    #[prost(enumeration = "Grade", tag = "3")]
-    pub severity: i32,
-    /// The problem and its object, in one sentence without a full stop.
-    #[prost(string, tag = "4")]
-    pub summary: ::prost::alloc::string::String,
-    /// The observations that lead to the summary. May be empty.
-    #[prost(string, tag = "5")]
-    pub cause: ::prost::alloc::string::String,
-    /// How to remove the problem.
-    #[prost(string, tag = "6")]
-    pub remedy: ::prost::alloc::string::String,
-    /// The next command to run.
-    #[prost(string, tag = "7")]
-    pub next_command: ::prost::alloc::string::String,
-    /// The host on which to run the command, if that matters.
-    #[prost(string, optional, tag = "8")]
-    pub next_host: ::core::option::Option<::prost::alloc::string::String>,
-    /// Identifies the problem while its texts change, such as `NODE_DOWN/node03`. It is unique within a response.
-    #[prost(string, tag = "9")]
-    pub key: ::prost::alloc::string::String,
-    /// The key of the root cause, if this problem is a consequence of another one.
-    #[prost(string, optional, tag = "10")]
-    pub caused_by: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the problem began, in Unix milliseconds, if known.
-    #[prost(uint64, optional, tag = "11")]
-    pub since_ms: ::core::option::Option<u64>,
-    /// What blockd does by itself, and when. May be empty.
-    #[prost(string, tag = "12")]
-    pub plan: ::prost::alloc::string::String,
-    /// The remedy in a form that a program can offer.
-    #[prost(message, optional, tag = "13")]
-    pub repair: ::core::option::Option<Repair>,
-}
-impl ::prost::Name for Finding {
-    const NAME: &'static str = "Finding";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Finding".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Finding".into()
-    }
-}
-/// The operation that removes a problem. The names are those of the problem's objects, and may be empty.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Repair {
-    /// The operation.
-    #[prost(enumeration = "RepairKind", tag = "1")]
-    pub kind: i32,
-    /// The name of a node.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-    /// The id of a drive, in hexadecimal.
-    #[prost(string, tag = "3")]
-    pub drive: ::prost::alloc::string::String,
-    /// The name of a volume.
-    #[prost(string, tag = "4")]
-    pub volume: ::prost::alloc::string::String,
-    /// The name of a repository.
-    #[prost(string, tag = "5")]
-    pub repository: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Repair {
-    const NAME: &'static str = "Repair";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Repair".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Repair".into()
-    }
-}
-/// The replicas of a volume on one drive.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PathDrive {
-    /// Name of the drive's node.
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    /// Id of the drive.
-    #[prost(uint64, tag = "2")]
+pub struct LoseDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
     pub drive: u64,
-    /// The reason why some of the replicas are not in sync. Unset if all are.
-    #[prost(string, optional, tag = "3")]
-    pub fault: ::core::option::Option<::prost::alloc::string::String>,
-    /// The round trip from the guest's node. Unset for that node itself.
-    #[prost(double, optional, tag = "4")]
-    pub round_trip_seconds: ::core::option::Option<f64>,
-    /// The latency of test reads from the drive.
-    #[prost(double, optional, tag = "5")]
-    pub test_read_seconds: ::core::option::Option<f64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for PathDrive {
-    const NAME: &'static str = "PathDrive";
+impl ::prost::Name for LoseDriveRequest {
+    const NAME: &'static str = "LoseDriveRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PathDrive".into()
+        "blockd.v1.LoseDriveRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PathDrive".into()
+        "/blockd.v1.LoseDriveRequest".into()
     }
 }
-/// The mean latency of a volume's requests of one kind in the last minute, and an estimate of its parts.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PathLatency {
-    /// The kind of request on which the guest has spent the most time.
-    #[prost(enumeration = "Operation", tag = "1")]
-    pub operation: i32,
-    /// The number of these requests.
-    #[prost(uint64, tag = "2")]
-    pub requests: u64,
-    /// Their mean latency.
-    #[prost(double, tag = "3")]
-    pub total_seconds: f64,
-    /// The parts of that latency.
-    #[prost(message, repeated, tag = "4")]
-    pub stages: ::prost::alloc::vec::Vec<StageLatency>,
-    /// The largest part.
-    #[prost(enumeration = "Stage", tag = "5")]
-    pub dominant: i32,
-}
-impl ::prost::Name for PathLatency {
-    const NAME: &'static str = "PathLatency";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PathLatency".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PathLatency".into()
-    }
-}
-/// One part of a request's latency.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StageLatency {
-    /// The stage.
-    #[prost(enumeration = "Stage", tag = "1")]
-    pub stage: i32,
-    /// The estimated time in the stage.
-    #[prost(double, tag = "2")]
-    pub seconds: f64,
-    /// The node, link or drive that determines the time.
-    #[prost(string, tag = "3")]
-    pub place: ::prost::alloc::string::String,
-}
-impl ::prost::Name for StageLatency {
-    const NAME: &'static str = "StageLatency";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StageLatency".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StageLatency".into()
-    }
-}
-/// A configuration file to apply.
+/// The replicas on one drive that no volume needs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApplyConfigRequest {
-    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
+pub struct Orphans {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Node id.
+    #[prost(uint32, tag = "2")]
+    pub node: u32,
+    /// Name of that node.
+    #[prost(string, tag = "3")]
+    pub node_name: ::prost::alloc::string::String,
+    /// The state of the drive.
+    #[prost(enumeration = "DriveState", tag = "304")]
+    pub state: i32,
+    /// When it went down, in Unix milliseconds. Unset while it is up.
+    #[prost(uint64, optional, tag = "5")]
+    pub down_since_ms: ::core::option::Option<u64>,
+    /// Number of replicas whose erasure the node has not confirmed yet.
+    #[prost(uint64, tag = "6")]
+    pub to_erase: u64,
+    /// Number of replicas that this cluster never placed. They are left untouched.
+    #[prost(uint32, tag = "7")]
+    pub unknown: u32,
+}
+impl ::prost::Name for Orphans {
+    const NAME: &'static str = "Orphans";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Orphans".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Orphans".into()
+    }
+}
+/// Request of the `AcceptLoss` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptLossRequest {
+    /// Volume name.
     #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// Checks and lists the changes without making them.
-    #[prost(bool, tag = "2")]
-    pub dry_run: bool,
-    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
-    #[prost(bool, tag = "3")]
-    pub allow_moves: bool,
-    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
-    #[prost(bool, tag = "4")]
-    pub confirm: bool,
-}
-impl ::prost::Name for ApplyConfigRequest {
-    const NAME: &'static str = "ApplyConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ApplyConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ApplyConfigRequest".into()
-    }
-}
-/// The differences that were found between a configuration file and the cluster.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ConfigChanges {
-    /// Whether the changes were only checked.
-    #[prost(bool, tag = "1")]
-    pub dry_run: bool,
-    /// The changes, in the order in which they are made.
-    #[prost(message, repeated, tag = "2")]
-    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
-}
-impl ::prost::Name for ConfigChanges {
-    const NAME: &'static str = "ConfigChanges";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChanges".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChanges".into()
-    }
-}
-/// One change, which is one call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfigChange {
-    /// Whether the object is created or changed.
-    #[prost(enumeration = "ConfigAction", tag = "1")]
-    pub action: i32,
-    /// The kind of the object.
-    #[prost(enumeration = "ConfigKind", tag = "2")]
-    pub kind: i32,
-    /// Name of the object.
-    #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// The line of its entry in the file, from 1.
-    #[prost(uint64, tag = "4")]
-    pub line: u64,
-    /// The values that change, such as `size 1GiB -> 2GiB`.
-    #[prost(string, repeated, tag = "5")]
-    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether the change reduces the protection of data.
-    #[prost(bool, tag = "6")]
-    pub needs_confirmation: bool,
-    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
-    #[prost(bool, tag = "7")]
-    pub checked: bool,
-    /// The job that the change has started.
-    #[prost(uint64, optional, tag = "8")]
-    pub job: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ConfigChange {
-    const NAME: &'static str = "ConfigChange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChange".into()
-    }
-}
-/// Asks for the cluster's objects as a configuration file.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportConfigRequest {}
-impl ::prost::Name for ExportConfigRequest {
-    const NAME: &'static str = "ExportConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportConfigRequest".into()
-    }
-}
-/// A configuration file that describes the cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportedConfig {
-    /// The text of the file, as YAML.
-    #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// The same contents as a JSON object.
+    /// Reason, which is logged.
     #[prost(string, tag = "2")]
-    pub config: ::prost::alloc::string::String,
+    pub reason: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for ExportedConfig {
-    const NAME: &'static str = "ExportedConfig";
+impl ::prost::Name for AcceptLossRequest {
+    const NAME: &'static str = "AcceptLossRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportedConfig".into()
+        "blockd.v1.AcceptLossRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportedConfig".into()
+        "/blockd.v1.AcceptLossRequest".into()
     }
 }
-/// A part of the cluster that a diagnosis covers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Area {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The metads and their leader.
-    Quorum = 1,
-    /// The blockd daemons.
-    Nodes = 2,
-    /// The releases of the daemons.
-    Versions = 3,
-    /// The clocks of the hosts.
-    Clocks = 4,
-    /// The expiry of certificates and API tokens.
-    Certificates = 5,
-    /// The network between the nodes.
-    Links = 6,
-    /// The state and the latency of the drives.
-    Drives = 7,
-    /// The free space.
-    Capacity = 8,
-    /// The requests of guests.
-    Attachments = 9,
-    /// The redundancy of the volumes.
-    Volumes = 10,
+/// Request of the `PlanAcceptStale` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanAcceptStaleRequest {
+    /// Volume name. A volume in the trash can also be given by its id, as in `@v12`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
 }
-impl Area {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "AREA_UNSPECIFIED",
-            Self::Quorum => "AREA_QUORUM",
-            Self::Nodes => "AREA_NODES",
-            Self::Versions => "AREA_VERSIONS",
-            Self::Clocks => "AREA_CLOCKS",
-            Self::Certificates => "AREA_CERTIFICATES",
-            Self::Links => "AREA_LINKS",
-            Self::Drives => "AREA_DRIVES",
-            Self::Capacity => "AREA_CAPACITY",
-            Self::Attachments => "AREA_ATTACHMENTS",
-            Self::Volumes => "AREA_VOLUMES",
-        }
+impl ::prost::Name for PlanAcceptStaleRequest {
+    const NAME: &'static str = "PlanAcceptStaleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanAcceptStaleRequest".into()
     }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "AREA_UNSPECIFIED" => Some(Self::Unspecified),
-            "AREA_QUORUM" => Some(Self::Quorum),
-            "AREA_NODES" => Some(Self::Nodes),
-            "AREA_VERSIONS" => Some(Self::Versions),
-            "AREA_CLOCKS" => Some(Self::Clocks),
-            "AREA_CERTIFICATES" => Some(Self::Certificates),
-            "AREA_LINKS" => Some(Self::Links),
-            "AREA_DRIVES" => Some(Self::Drives),
-            "AREA_CAPACITY" => Some(Self::Capacity),
-            "AREA_ATTACHMENTS" => Some(Self::Attachments),
-            "AREA_VOLUMES" => Some(Self::Volumes),
-            _ => None,
-        }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanAcceptStaleRequest".into()
     }
 }
-/// The result of a check, from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Grade {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// No problem was found.
-    Ok = 1,
-    /// The check could not be made.
-    Unknown = 2,
-    /// There is a problem, but not on the path of the volume.
-    Elsewhere = 3,
-    /// A problem needs attention soon.
-    Warning = 4,
-    /// A problem needs attention now.
-    Error = 5,
+/// The stale replicas that would replace a volume's lost ones, and the consequences.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StalePlan {
+    /// Identifies the choice of replicas.
+    #[prost(fixed64, tag = "1")]
+    pub fingerprint: u64,
+    /// The chunks without an in-sync replica.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<StaleRange>,
+    /// Snapshots that may lack data afterwards, including those of clones, as `volume@snapshot`.
+    #[prost(string, repeated, tag = "3")]
+    pub snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Volumes whose contents may change, including clones. Their guests are fenced.
+    #[prost(string, repeated, tag = "4")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Other volumes from which this one inherits data, and which need the call too.
+    #[prost(string, repeated, tag = "5")]
+    pub parents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-impl Grade {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "GRADE_UNSPECIFIED",
-            Self::Ok => "GRADE_OK",
-            Self::Unknown => "GRADE_UNKNOWN",
-            Self::Elsewhere => "GRADE_ELSEWHERE",
-            Self::Warning => "GRADE_WARNING",
-            Self::Error => "GRADE_ERROR",
-        }
+impl ::prost::Name for StalePlan {
+    const NAME: &'static str = "StalePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StalePlan".into()
     }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "GRADE_UNSPECIFIED" => Some(Self::Unspecified),
-            "GRADE_OK" => Some(Self::Ok),
-            "GRADE_UNKNOWN" => Some(Self::Unknown),
-            "GRADE_ELSEWHERE" => Some(Self::Elsewhere),
-            "GRADE_WARNING" => Some(Self::Warning),
-            "GRADE_ERROR" => Some(Self::Error),
-            _ => None,
-        }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StalePlan".into()
     }
 }
-/// The operations that a `Repair` can ask for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum RepairKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// No single call helps. The operator follows the finding's `remedy` and `next_command`.
-    Manual = 1,
-    /// Join another host.
-    AddHost = 2,
-    /// Add a drive to `node`, or to any node if that is empty.
-    AddDrive = 3,
-    /// Replace `drive` on `node`.
-    ReplaceDrive = 4,
-    /// Grow `drive` on `node`.
-    GrowDrive = 5,
-    /// Balance the replicas over the drives.
-    Balance = 6,
-    /// End the maintenance of `node`.
-    EndMaintenance = 7,
-    /// Correct the address or the credentials of `repository`.
-    EditRepository = 8,
-    /// Back up `volume`, or the metadata if that is empty, to `repository`.
-    BackUp = 9,
-    /// Verify `volume`, and repair the replicas that differ.
-    RepairVolume = 10,
-    /// Review the automatic deletions, and resume them.
-    ReviewDeletions = 11,
-    /// Export the key of the backups of the metadata.
-    ExportMetadataKey = 12,
-    /// Look at the state of the keys on each metad.
-    ShowKeys = 13,
-    /// Look at the jobs.
-    ShowJobs = 14,
+/// Consecutive chunks of one branch that are affected in the same way.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StaleRange {
+    /// Volume name, qualified if a rollback has replaced the branch.
+    #[prost(string, tag = "1")]
+    pub branch: ::prost::alloc::string::String,
+    /// Index of the first chunk.
+    #[prost(uint32, tag = "2")]
+    pub first: u32,
+    /// Number of chunks.
+    #[prost(uint32, tag = "3")]
+    pub chunks: u32,
+    /// Size of one chunk in bytes.
+    #[prost(uint64, tag = "4")]
+    pub chunk_bytes: u64,
+    /// Id of the drive whose replicas are accepted.
+    #[prost(fixed64, tag = "5")]
+    pub drive: u64,
+    /// Name of that drive's node.
+    #[prost(string, tag = "6")]
+    pub node_name: ::prost::alloc::string::String,
+    /// Since when the replicas have missed writes, in Unix milliseconds. Unset if a metadata restore lost the time.
+    #[prost(uint64, optional, tag = "7")]
+    pub stale_since_ms: ::core::option::Option<u64>,
+    /// Name of the oldest snapshot of the branch that the replicas may lack.
+    #[prost(string, optional, tag = "8")]
+    pub first_incomplete_snapshot: ::core::option::Option<
+        ::prost::alloc::string::String,
+    >,
+    /// The clone was flattened after the replicas became stale, so data from its parent may read as zeroes.
+    #[prost(bool, tag = "9")]
+    pub missed_flatten: bool,
+    /// Names of the nodes whose replicas are given up.
+    #[prost(string, repeated, tag = "10")]
+    pub lost_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-impl RepairKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "REPAIR_KIND_UNSPECIFIED",
-            Self::Manual => "REPAIR_KIND_MANUAL",
-            Self::AddHost => "REPAIR_KIND_ADD_HOST",
-            Self::AddDrive => "REPAIR_KIND_ADD_DRIVE",
-            Self::ReplaceDrive => "REPAIR_KIND_REPLACE_DRIVE",
-            Self::GrowDrive => "REPAIR_KIND_GROW_DRIVE",
-            Self::Balance => "REPAIR_KIND_BALANCE",
-            Self::EndMaintenance => "REPAIR_KIND_END_MAINTENANCE",
-            Self::EditRepository => "REPAIR_KIND_EDIT_REPOSITORY",
-            Self::BackUp => "REPAIR_KIND_BACK_UP",
-            Self::RepairVolume => "REPAIR_KIND_REPAIR_VOLUME",
-            Self::ReviewDeletions => "REPAIR_KIND_REVIEW_DELETIONS",
-            Self::ExportMetadataKey => "REPAIR_KIND_EXPORT_METADATA_KEY",
-            Self::ShowKeys => "REPAIR_KIND_SHOW_KEYS",
-            Self::ShowJobs => "REPAIR_KIND_SHOW_JOBS",
-        }
+impl ::prost::Name for StaleRange {
+    const NAME: &'static str = "StaleRange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StaleRange".into()
     }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "REPAIR_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "REPAIR_KIND_MANUAL" => Some(Self::Manual),
-            "REPAIR_KIND_ADD_HOST" => Some(Self::AddHost),
-            "REPAIR_KIND_ADD_DRIVE" => Some(Self::AddDrive),
-            "REPAIR_KIND_REPLACE_DRIVE" => Some(Self::ReplaceDrive),
-            "REPAIR_KIND_GROW_DRIVE" => Some(Self::GrowDrive),
-            "REPAIR_KIND_BALANCE" => Some(Self::Balance),
-            "REPAIR_KIND_END_MAINTENANCE" => Some(Self::EndMaintenance),
-            "REPAIR_KIND_EDIT_REPOSITORY" => Some(Self::EditRepository),
-            "REPAIR_KIND_BACK_UP" => Some(Self::BackUp),
-            "REPAIR_KIND_REPAIR_VOLUME" => Some(Self::RepairVolume),
-            "REPAIR_KIND_REVIEW_DELETIONS" => Some(Self::ReviewDeletions),
-            "REPAIR_KIND_EXPORT_METADATA_KEY" => Some(Self::ExportMetadataKey),
-            "REPAIR_KIND_SHOW_KEYS" => Some(Self::ShowKeys),
-            "REPAIR_KIND_SHOW_JOBS" => Some(Self::ShowJobs),
-            _ => None,
-        }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StaleRange".into()
     }
 }
-/// The kinds of a guest's requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Operation {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Requests that read.
-    Reads = 1,
-    /// Requests that write.
-    Writes = 2,
-    /// Requests that make earlier writes durable.
-    Flushes = 3,
+/// Request of the `AcceptStale` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptStaleRequest {
+    /// Volume name, as in `PlanAcceptStaleRequest`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Fingerprint of the confirmed plan. The call fails if the plan has changed.
+    #[prost(fixed64, tag = "2")]
+    pub fingerprint: u64,
+    /// Reason, which is logged.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl Operation {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "OPERATION_UNSPECIFIED",
-            Self::Reads => "OPERATION_READS",
-            Self::Writes => "OPERATION_WRITES",
-            Self::Flushes => "OPERATION_FLUSHES",
-        }
+impl ::prost::Name for AcceptStaleRequest {
+    const NAME: &'static str = "AcceptStaleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AcceptStaleRequest".into()
     }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "OPERATION_UNSPECIFIED" => Some(Self::Unspecified),
-            "OPERATION_READS" => Some(Self::Reads),
-            "OPERATION_WRITES" => Some(Self::Writes),
-            "OPERATION_FLUSHES" => Some(Self::Flushes),
-            _ => None,
-        }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AcceptStaleRequest".into()
     }
 }
-/// A place where a request spends time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Stage {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The wait for blockd's data thread.
-    EventLoop = 1,
-    /// The round trip to a replica's node.
-    Network = 2,
-    /// The access to a drive.
-    Drive = 3,
-    /// The rest, which is mostly the wait behind other requests.
-    Queueing = 4,
+/// Request of the `VerifyVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyVolumeRequest {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. Repeating the call with the same id returns the progress.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether to resync the replicas that differ from the newest one.
+    #[prost(bool, tag = "40")]
+    pub repair: bool,
 }
-impl Stage {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "STAGE_UNSPECIFIED",
-            Self::EventLoop => "STAGE_EVENT_LOOP",
-            Self::Network => "STAGE_NETWORK",
-            Self::Drive => "STAGE_DRIVE",
-            Self::Queueing => "STAGE_QUEUEING",
-        }
+impl ::prost::Name for VerifyVolumeRequest {
+    const NAME: &'static str = "VerifyVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VerifyVolumeRequest".into()
     }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "STAGE_UNSPECIFIED" => Some(Self::Unspecified),
-            "STAGE_EVENT_LOOP" => Some(Self::EventLoop),
-            "STAGE_NETWORK" => Some(Self::Network),
-            "STAGE_DRIVE" => Some(Self::Drive),
-            "STAGE_QUEUEING" => Some(Self::Queueing),
-            _ => None,
-        }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VerifyVolumeRequest".into()
     }
 }
-/// The effect of a change on its object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigAction {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The object is new.
-    Create = 1,
-    /// The object exists already.
-    Change = 2,
+/// Progress and result of a verification.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Verification {
+    /// Whether a session has begun the verification. If false, the other fields are unset.
+    #[prost(bool, tag = "1")]
+    pub started: bool,
+    /// Whether the verification has ended.
+    #[prost(bool, tag = "2")]
+    pub finished: bool,
+    /// Bytes verified so far.
+    #[prost(uint64, tag = "3")]
+    pub checked_bytes: u64,
+    /// Bytes to verify in total.
+    #[prost(uint64, tag = "4")]
+    pub total_bytes: u64,
+    /// The drives on which faults were found so far.
+    #[prost(message, repeated, tag = "5")]
+    pub faulty: ::prost::alloc::vec::Vec<FaultyDrive>,
+    /// Why the verification ended early. Empty if it did not.
+    #[prost(string, tag = "6")]
+    pub error: ::prost::alloc::string::String,
 }
-impl ConfigAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
-            Self::Create => "CONFIG_ACTION_CREATE",
-            Self::Change => "CONFIG_ACTION_CHANGE",
-        }
+impl ::prost::Name for Verification {
+    const NAME: &'static str = "Verification";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Verification".into()
     }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_ACTION_CREATE" => Some(Self::Create),
-            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
-            _ => None,
-        }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Verification".into()
     }
 }
-/// The kinds of objects in a configuration file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// A pool of drives.
-    Pool = 1,
-    /// A snapshot policy.
-    Policy = 2,
-    /// A class.
-    Class = 3,
-    /// A project.
-    Project = 4,
-    /// A volume.
-    Volume = 5,
-    /// A storage tier.
-    Tier = 6,
-    /// The settings of the read caches.
-    Cache = 7,
-    /// A lifecycle rule.
-    Rule = 8,
+/// The faults that a verification found in the replicas on one drive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FaultyDrive {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Name of the drive's node.
+    #[prost(string, tag = "2")]
+    pub node_name: ::prost::alloc::string::String,
+    /// Number of extents that match their checksums but differ from the newest replica.
+    #[prost(uint64, tag = "3")]
+    pub differing_extents: u64,
+    /// Number of extents with bad blocks.
+    #[prost(uint64, tag = "4")]
+    pub corrupt_extents: u64,
+    /// Offset of the first fault in the volume, in bytes.
+    #[prost(uint64, tag = "5")]
+    pub first_offset: u64,
 }
-impl ConfigKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
-            Self::Pool => "CONFIG_KIND_POOL",
-            Self::Policy => "CONFIG_KIND_POLICY",
-            Self::Class => "CONFIG_KIND_CLASS",
-            Self::Project => "CONFIG_KIND_PROJECT",
-            Self::Volume => "CONFIG_KIND_VOLUME",
-            Self::Tier => "CONFIG_KIND_TIER",
-            Self::Cache => "CONFIG_KIND_CACHE",
-            Self::Rule => "CONFIG_KIND_RULE",
-        }
+impl ::prost::Name for FaultyDrive {
+    const NAME: &'static str = "FaultyDrive";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FaultyDrive".into()
     }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_KIND_POOL" => Some(Self::Pool),
-            "CONFIG_KIND_POLICY" => Some(Self::Policy),
-            "CONFIG_KIND_CLASS" => Some(Self::Class),
-            "CONFIG_KIND_PROJECT" => Some(Self::Project),
-            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
-            "CONFIG_KIND_TIER" => Some(Self::Tier),
-            "CONFIG_KIND_CACHE" => Some(Self::Cache),
-            "CONFIG_KIND_RULE" => Some(Self::Rule),
-            _ => None,
-        }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FaultyDrive".into()
+    }
+}
+/// Request of the `Init` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitRequest {
+    /// Cluster name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Name of this host in the cluster. If empty, the short host name is used.
+    #[prost(string, tag = "130")]
+    pub host_name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for InitRequest {
+    const NAME: &'static str = "InitRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.InitRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.InitRequest".into()
+    }
+}
+/// The cluster that was created.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitResponse {
+    /// Cluster id, 16 bytes, big-endian.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for InitResponse {
+    const NAME: &'static str = "InitResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.InitResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.InitResponse".into()
+    }
+}
+/// Request of the `Join` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JoinRequest {
+    /// A join token that is not node-only.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// Name of this host in the cluster. If empty, the short host name is used.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for JoinRequest {
+    const NAME: &'static str = "JoinRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.JoinRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.JoinRequest".into()
+    }
+}
+/// The identity of the metad that has joined.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JoinResponse {
+    /// Metad id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Cluster id, 16 bytes, big-endian.
+    #[prost(bytes = "vec", tag = "2")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for JoinResponse {
+    const NAME: &'static str = "JoinResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.JoinResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.JoinResponse".into()
+    }
+}
+/// Request of the `Enroll` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnrollRequest {
+    /// The secret from the join token, 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub secret: ::prost::alloc::vec::Vec<u8>,
+    /// The daemon's public key, as a SubjectPublicKeyInfo.
+    #[prost(bytes = "vec", tag = "2")]
+    pub public_key: ::prost::alloc::vec::Vec<u8>,
+    /// True for a metad, false for a blockd.
+    #[prost(bool, tag = "3")]
+    pub metad: bool,
+    /// The daemon's id, or 0 to have one assigned.
+    #[prost(uint64, tag = "4")]
+    pub id: u64,
+    /// The cluster that the daemon already belongs to, 16 bytes, big-endian. Empty if there is none.
+    #[prost(bytes = "vec", tag = "5")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+    /// Name of the host.
+    #[prost(string, tag = "6")]
+    pub name: ::prost::alloc::string::String,
+    /// The advertised address of a metad, or the data address of a node, as `host:port`.
+    #[prost(string, tag = "7")]
+    pub address: ::prost::alloc::string::String,
+    /// Failure domain of a node. Empty if there is none.
+    #[prost(string, tag = "8")]
+    pub zone: ::prost::alloc::string::String,
+    /// Process number of a node.
+    #[prost(uint64, tag = "9")]
+    pub process: u64,
+    /// The host names and IP addresses for the certificate.
+    #[prost(string, repeated, tag = "10")]
+    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for EnrollRequest {
+    const NAME: &'static str = "EnrollRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EnrollRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EnrollRequest".into()
+    }
+}
+/// Response of the `Enroll` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EnrollResponse {
+    /// The daemon's certificates.
+    #[prost(message, optional, tag = "1")]
+    pub certificates: ::core::option::Option<Certificates>,
+    /// The members of the Raft group.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<MetadMember>,
+}
+impl ::prost::Name for EnrollResponse {
+    const NAME: &'static str = "EnrollResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EnrollResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EnrollResponse".into()
+    }
+}
+/// Request of the `Renew` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewRequest {
+    /// The certificates that the daemon uses now. They may be newer than those of the connection.
+    #[prost(message, optional, tag = "1")]
+    pub current: ::core::option::Option<Certificates>,
+    /// The host names and IP addresses that the certificate should have.
+    #[prost(string, repeated, tag = "2")]
+    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The advertised address of a metad, as `host:port`.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// The address of a metad's dashboard, as in `MetadInfo`.
+    #[prost(string, tag = "4")]
+    pub dashboard: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RenewRequest {
+    const NAME: &'static str = "RenewRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RenewRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RenewRequest".into()
+    }
+}
+/// Response of the `Renew` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RenewResponse {
+    /// The certificates to use from now on. Absent if they are unchanged.
+    #[prost(message, optional, tag = "1")]
+    pub certificates: ::core::option::Option<Certificates>,
+    /// The members of the Raft group.
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<MetadMember>,
+}
+impl ::prost::Name for RenewResponse {
+    const NAME: &'static str = "RenewResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RenewResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RenewResponse".into()
     }
 }
 /// Request for `InviteUser`.
@@ -4759,7 +4430,7 @@ impl ::prost::Name for LoginSettings {
 /// The settings of the dashboard's login, with their secrets.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EncodedSite {
-    /// A `Site` of the crate `tenancy`, in postcard encoding.
+    /// A `Site` of the crate `schema`, in postcard encoding.
     #[prost(bytes = "vec", tag = "1")]
     pub site: ::prost::alloc::vec::Vec<u8>,
 }
@@ -4848,6 +4519,476 @@ impl ::prost::Name for LoginStamp {
         "/blockd.v1.LoginStamp".into()
     }
 }
+/// Request of the `CheckApiToken` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckApiTokenRequest {
+    /// The SHA-256 digest of the token's secret.
+    #[prost(bytes = "vec", tag = "1")]
+    pub hash: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CheckApiTokenRequest {
+    const NAME: &'static str = "CheckApiTokenRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CheckApiTokenRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CheckApiTokenRequest".into()
+    }
+}
+/// Response of the `CheckApiToken` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckApiTokenResponse {
+    /// The token. Unset if it is unknown, revoked or expired.
+    #[prost(message, optional, tag = "1")]
+    pub token: ::core::option::Option<ApiToken>,
+}
+impl ::prost::Name for CheckApiTokenResponse {
+    const NAME: &'static str = "CheckApiTokenResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CheckApiTokenResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CheckApiTokenResponse".into()
+    }
+}
+/// A token for the dashboard, the HTTP API and the metrics pages.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApiToken {
+    /// Token name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The role and its project, as in `CreateApiTokenRequest`.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// Creation time, in Unix milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub created_ms: u64,
+    /// When the token expires, in Unix milliseconds. Unset if it never does.
+    #[prost(uint64, optional, tag = "4")]
+    pub expires_ms: ::core::option::Option<u64>,
+    /// The user to whom the token belongs, if any. With an empty `name`, the message describes that user's login.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+    /// After `CreateApiToken` has replaced a token, the daemons that may still accept the old one, as in `node n1`.
+    /// Make sure that they are stopped, or reconnect them.
+    #[prost(string, repeated, tag = "6")]
+    pub not_in_force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ApiToken {
+    const NAME: &'static str = "ApiToken";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ApiToken".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ApiToken".into()
+    }
+}
+/// Request of the `Token` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TokenRequest {
+    /// How long the token is valid, in milliseconds, or 0 for one hour.
+    #[prost(uint64, tag = "130")]
+    pub ttl_ms: u64,
+    /// If true, the token can enroll a blockd but not a metad.
+    #[prost(bool, tag = "131")]
+    pub node_only: bool,
+}
+impl ::prost::Name for TokenRequest {
+    const NAME: &'static str = "TokenRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TokenRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TokenRequest".into()
+    }
+}
+/// Response of the `Token` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TokenResponse {
+    /// The join token. metad stores only a hash of its secret.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// When the token expires, in Unix milliseconds.
+    #[prost(uint64, tag = "130")]
+    pub expires_ms: u64,
+}
+impl ::prost::Name for TokenResponse {
+    const NAME: &'static str = "TokenResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TokenResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TokenResponse".into()
+    }
+}
+/// Request of the `CancelTokens` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelTokensRequest {}
+impl ::prost::Name for CancelTokensRequest {
+    const NAME: &'static str = "CancelTokensRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CancelTokensRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CancelTokensRequest".into()
+    }
+}
+/// A certificate and the authorities that its holder must trust, in DER encoding.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Certificates {
+    /// The holder's certificate.
+    #[prost(bytes = "vec", tag = "1")]
+    pub certificate: ::prost::alloc::vec::Vec<u8>,
+    /// The authorities' certificates, the issuer first. There are two during a rotation.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub authorities: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// After `CreateUser` has replaced a certificate, the daemons that may still accept the old one, as in `node n1`.
+    /// Make sure that they are stopped, or reconnect them.
+    #[prost(string, repeated, tag = "3")]
+    pub not_in_force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Certificates {
+    const NAME: &'static str = "Certificates";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Certificates".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Certificates".into()
+    }
+}
+/// Request of the `CreateUser` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateUserRequest {
+    /// User name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `admin`, `operator`, `viewer`, `provisioner` or `nbd`. All but the last can be confined to a project, as in
+    /// `operator:lab`.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// The user's public key, as a SubjectPublicKeyInfo in DER encoding.
+    #[prost(bytes = "vec", tag = "3")]
+    pub public_key: ::prost::alloc::vec::Vec<u8>,
+    /// How long the certificate is valid, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub ttl_ms: u64,
+    /// If true, an existing user gets the new certificate and role, and the old certificate is revoked.
+    #[prost(bool, tag = "5")]
+    pub replace: bool,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CreateUserRequest {
+    const NAME: &'static str = "CreateUserRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CreateUserRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CreateUserRequest".into()
+    }
+}
+/// Request of the `ListUsers` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUsersRequest {}
+impl ::prost::Name for ListUsersRequest {
+    const NAME: &'static str = "ListUsersRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListUsersRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListUsersRequest".into()
+    }
+}
+/// A list of users.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Users {
+    /// The users, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub users: ::prost::alloc::vec::Vec<User>,
+}
+impl ::prost::Name for Users {
+    const NAME: &'static str = "Users";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Users".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Users".into()
+    }
+}
+/// A person or program with a client certificate.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct User {
+    /// User name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The role and its project, as in `CreateUserRequest`.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// When the certificate expires, in Unix milliseconds. 0 if the user has none.
+    #[prost(uint64, tag = "3")]
+    pub expires_ms: u64,
+    /// True if the certificate is from an authority that has been or is being replaced.
+    #[prost(bool, tag = "4")]
+    pub outdated: bool,
+    /// The way in which the user logs in to the dashboard.
+    #[prost(enumeration = "LoginMethod", tag = "5")]
+    pub login: i32,
+    /// The names of the user's API tokens.
+    #[prost(string, repeated, tag = "6")]
+    pub tokens: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for User {
+    const NAME: &'static str = "User";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.User".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.User".into()
+    }
+}
+/// Request of the `DeleteUser` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteUserRequest {
+    /// User name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeleteUserRequest {
+    const NAME: &'static str = "DeleteUserRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeleteUserRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeleteUserRequest".into()
+    }
+}
+/// Request of the `RotateCa` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RotateCaRequest {
+    /// The step to take.
+    #[prost(enumeration = "RotationStep", tag = "1")]
+    pub step: i32,
+}
+impl ::prost::Name for RotateCaRequest {
+    const NAME: &'static str = "RotateCaRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RotateCaRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RotateCaRequest".into()
+    }
+}
+/// Response of the `RotateCa` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RotateCaResponse {
+    /// The daemons that are not known to use the current authorities, such as `node n1`.
+    #[prost(string, repeated, tag = "1")]
+    pub behind: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The SHA-256 fingerprint of the newest authority's certificate, in hexadecimal.
+    #[prost(string, tag = "2")]
+    pub fingerprint: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RotateCaResponse {
+    const NAME: &'static str = "RotateCaResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RotateCaResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RotateCaResponse".into()
+    }
+}
+/// Request of the `RevokeNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeNodeRequest {
+    /// Node name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RevokeNodeRequest {
+    const NAME: &'static str = "RevokeNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RevokeNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RevokeNodeRequest".into()
+    }
+}
+/// A user's permission to open a volume and its snapshots with NBD over TCP.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Grant {
+    /// User name.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Whether the user may only read.
+    #[prost(bool, tag = "2")]
+    pub read_only: bool,
+}
+impl ::prost::Name for Grant {
+    const NAME: &'static str = "Grant";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Grant".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Grant".into()
+    }
+}
+/// Request of the `GrantVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GrantVolumeRequest {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// User name.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// Whether the user may only read.
+    #[prost(bool, tag = "3")]
+    pub read_only: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for GrantVolumeRequest {
+    const NAME: &'static str = "GrantVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GrantVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GrantVolumeRequest".into()
+    }
+}
+/// Request of the `RevokeVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeVolumeRequest {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// User name.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RevokeVolumeRequest {
+    const NAME: &'static str = "RevokeVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RevokeVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RevokeVolumeRequest".into()
+    }
+}
+/// Request of the `CreateApiToken` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateApiTokenRequest {
+    /// Token name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `admin`, `operator` or `viewer`, optionally with a project, as in `operator:lab`. `read-only` means `viewer`.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// The SHA-256 digest of the secret, which the client has generated.
+    #[prost(bytes = "vec", tag = "3")]
+    pub hash: ::prost::alloc::vec::Vec<u8>,
+    /// How long the token is valid, in milliseconds. If unset, it does not expire.
+    #[prost(uint64, optional, tag = "4")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// If true, an existing token of this name is revoked and replaced.
+    #[prost(bool, tag = "5")]
+    pub replace: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The user with whom the token ends, and whose role it cannot exceed. If empty, the token belongs to no user.
+    #[prost(string, tag = "7")]
+    pub user: ::prost::alloc::string::String,
+}
+impl ::prost::Name for CreateApiTokenRequest {
+    const NAME: &'static str = "CreateApiTokenRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CreateApiTokenRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CreateApiTokenRequest".into()
+    }
+}
+/// Request of the `ListApiTokens` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListApiTokensRequest {}
+impl ::prost::Name for ListApiTokensRequest {
+    const NAME: &'static str = "ListApiTokensRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListApiTokensRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListApiTokensRequest".into()
+    }
+}
+/// A list of API tokens.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ApiTokens {
+    /// The tokens by name, including expired ones.
+    #[prost(message, repeated, tag = "1")]
+    pub tokens: ::prost::alloc::vec::Vec<ApiToken>,
+}
+impl ::prost::Name for ApiTokens {
+    const NAME: &'static str = "ApiTokens";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ApiTokens".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ApiTokens".into()
+    }
+}
+/// Request of the `RevokeApiToken` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeApiTokenRequest {
+    /// Token name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RevokeApiTokenRequest {
+    const NAME: &'static str = "RevokeApiTokenRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RevokeApiTokenRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RevokeApiTokenRequest".into()
+    }
+}
 /// The way in which a user logs in to the dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4889,235 +5030,328 @@ impl LoginMethod {
         }
     }
 }
-/// Request of the `ListPools` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListPoolsRequest {}
-impl ::prost::Name for ListPoolsRequest {
-    const NAME: &'static str = "ListPoolsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListPoolsRequest".into()
+/// The steps of a rotation, in order. A step that is not the next one has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RotationStep {
+    /// Changes nothing, and only reports the daemons that are behind.
+    Unspecified = 0,
+    /// Creates a new authority, which the daemons trust in addition to the old one.
+    Trust = 1,
+    /// Replaces the daemons' certificates with ones from the new authority.
+    Sign = 2,
+    /// Stops trusting the old authority.
+    Retire = 3,
+}
+impl RotationStep {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ROTATION_STEP_UNSPECIFIED",
+            Self::Trust => "ROTATION_STEP_TRUST",
+            Self::Sign => "ROTATION_STEP_SIGN",
+            Self::Retire => "ROTATION_STEP_RETIRE",
+        }
     }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListPoolsRequest".into()
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ROTATION_STEP_UNSPECIFIED" => Some(Self::Unspecified),
+            "ROTATION_STEP_TRUST" => Some(Self::Trust),
+            "ROTATION_STEP_SIGN" => Some(Self::Sign),
+            "ROTATION_STEP_RETIRE" => Some(Self::Retire),
+            _ => None,
+        }
     }
 }
-/// Request of the `ShowCapacity` call. It describes a new volume.
+/// The properties and labels that a request gives to a volume.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShowCapacityRequest {
-    /// The volume's project. If empty, it is the project to which the caller is confined, or else none.
-    #[prost(string, tag = "1")]
-    pub project: ::prost::alloc::string::String,
-    /// The volume's own properties, such as `class` and `copies`. In a URL, they are a JSON object.
-    #[prost(btree_map = "string, string", tag = "2")]
+pub struct VolumeConfig {
+    /// The properties to set, including `class`.
+    #[prost(btree_map = "string, string", tag = "1")]
     pub properties: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// The labels to add or replace.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The keys of the labels to remove.
+    #[prost(string, repeated, tag = "3")]
+    pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For the backup daemons: the marks to set.
+    #[prost(message, optional, tag = "4")]
+    pub marks: ::core::option::Option<Marks>,
+    /// For the backup daemons: the marks to remove. Their values do not matter.
+    #[prost(message, optional, tag = "5")]
+    pub unmark: ::core::option::Option<Marks>,
 }
-impl ::prost::Name for ShowCapacityRequest {
-    const NAME: &'static str = "ShowCapacityRequest";
+impl ::prost::Name for VolumeConfig {
+    const NAME: &'static str = "VolumeConfig";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowCapacityRequest".into()
+        "blockd.v1.VolumeConfig".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowCapacityRequest".into()
+        "/blockd.v1.VolumeConfig".into()
     }
 }
-/// The space for volumes of one kind. All amounts are in bytes, and count one copy.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Capacity {
-    /// The pool of such volumes.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// Their number of copies.
-    #[prost(uint32, tag = "2")]
-    pub copies: u32,
-    /// The data in the pool plus the data that still fits, but at most `quota`.
-    #[prost(uint64, tag = "3")]
-    pub size: u64,
-    /// `size` minus `available`.
-    #[prost(uint64, tag = "4")]
-    pub used: u64,
-    /// The data that guests can write to new volumes within the quota. It includes the space of the trash that gives way.
-    #[prost(uint64, tag = "5")]
-    pub available: u64,
-    /// The project's limit on the sum of the sizes of its volumes, if it has one.
-    #[prost(uint64, optional, tag = "6")]
-    pub quota: ::core::option::Option<u64>,
-    /// Whether some usage is estimated, because nodes have not reported it since an election or a restart.
-    #[prost(bool, tag = "7")]
-    pub provisional: bool,
-}
-impl ::prost::Name for Capacity {
-    const NAME: &'static str = "Capacity";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Capacity".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Capacity".into()
-    }
-}
-/// Request of the `AssignDrives` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AssignDrivesRequest {
-    /// The pool that the drives join. It may be `default`.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// Drive ids.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
-    pub drives: ::prost::alloc::vec::Vec<u64>,
-    /// If true, the pool is created first and must not exist yet.
-    #[prost(bool, tag = "3")]
-    pub create: bool,
-    /// If not empty, the drives must be in this pool now.
-    #[prost(string, tag = "4")]
-    pub from: ::prost::alloc::string::String,
-    /// If true, the replicas on the drives stay, and volumes that then lie entirely in the pool join it. Otherwise a job
-    /// moves the replicas to the remaining drives of their own pools.
-    #[prost(bool, tag = "5")]
-    pub keep_data: bool,
-    /// Request id.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AssignDrivesRequest {
-    const NAME: &'static str = "AssignDrivesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AssignDrivesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AssignDrivesRequest".into()
-    }
-}
-/// Request of the `DeletePool` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeletePoolRequest {
-    /// Name of the pool.
+/// Request of the `SetProject` and `SetClass` calls.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetDefinitionRequest {
+    /// Name of the project or class.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Request id.
+    /// Whether it may or must exist.
+    #[prost(enumeration = "WriteMode", tag = "2")]
+    pub mode: i32,
+    /// The properties to set.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub properties: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetDefinitionRequest {
+    const NAME: &'static str = "SetDefinitionRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetDefinitionRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetDefinitionRequest".into()
+    }
+}
+/// Request of the `DeleteProject` and `DeleteClass` calls.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDefinitionRequest {
+    /// Name of the project or class.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for DeletePoolRequest {
-    const NAME: &'static str = "DeletePoolRequest";
+impl ::prost::Name for DeleteDefinitionRequest {
+    const NAME: &'static str = "DeleteDefinitionRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeletePoolRequest".into()
+        "blockd.v1.DeleteDefinitionRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeletePoolRequest".into()
+        "/blockd.v1.DeleteDefinitionRequest".into()
     }
 }
-/// Request of the `SetDriveMedia` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetDriveMediaRequest {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// The media type. Without it, the detected type applies again.
-    #[prost(enumeration = "Media", tag = "302")]
-    pub media: i32,
-    /// Request id.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetDriveMediaRequest {
-    const NAME: &'static str = "SetDriveMediaRequest";
+/// Request of the `ListProjects` and `ListClasses` calls.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDefinitionsRequest {}
+impl ::prost::Name for ListDefinitionsRequest {
+    const NAME: &'static str = "ListDefinitionsRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetDriveMediaRequest".into()
+        "blockd.v1.ListDefinitionsRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetDriveMediaRequest".into()
+        "/blockd.v1.ListDefinitionsRequest".into()
     }
 }
-/// Request of the `MoveVolume` call. The parts of the placement that are not given stay as they are.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MoveVolumeRequest {
-    /// Name of the volume.
+/// A list of projects.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Projects {
+    /// The projects, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub definitions: ::prost::alloc::vec::Vec<Definition>,
+}
+impl ::prost::Name for Projects {
+    const NAME: &'static str = "Projects";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Projects".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Projects".into()
+    }
+}
+/// A list of classes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Classes {
+    /// The classes, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub definitions: ::prost::alloc::vec::Vec<Definition>,
+}
+impl ::prost::Name for Classes {
+    const NAME: &'static str = "Classes";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Classes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Classes".into()
+    }
+}
+/// A project or a class.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Definition {
+    /// Its name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The new pool.
-    #[prost(string, tag = "2")]
-    pub pool: ::prost::alloc::string::String,
-    /// The new failure domain.
-    #[prost(enumeration = "FailureDomain", tag = "303")]
-    pub failure_domain: i32,
-    /// The zones that may hold replicas.
-    #[prost(string, repeated, tag = "4")]
-    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// If true, every zone may hold replicas.
-    #[prost(bool, tag = "5")]
-    pub all_zones: bool,
-    /// Request id.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for MoveVolumeRequest {
-    const NAME: &'static str = "MoveVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MoveVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MoveVolumeRequest".into()
-    }
-}
-/// Where the replicas of a volume belong, and how far they are there.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Placement {
-    /// Name of the pool. During a move, this and the next two fields describe the destination.
-    #[prost(string, tag = "1")]
-    pub pool: ::prost::alloc::string::String,
-    /// The unit of which each holds only one copy of a chunk.
-    #[prost(enumeration = "FailureDomain", tag = "302")]
-    pub failure_domain: i32,
-    /// The zones that may hold replicas. If empty, all may.
-    #[prost(string, repeated, tag = "3")]
-    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Number of replicas that are elsewhere.
+    /// The properties that it sets, in canonical form.
+    #[prost(message, repeated, tag = "2")]
+    pub properties: ::prost::alloc::vec::Vec<Setting>,
+    /// True for a preset class that has not been changed.
+    #[prost(bool, tag = "3")]
+    pub preset: bool,
+    /// Number of its volumes, without those in the trash.
     #[prost(uint64, tag = "4")]
-    pub misplaced_replicas: u64,
-    /// Id of the volume's running move.
-    #[prost(uint64, optional, tag = "5")]
-    pub job: ::core::option::Option<u64>,
-    /// The other pools that hold data which the volume inherits from its parents.
-    #[prost(string, repeated, tag = "6")]
-    pub inherited_pools: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub volumes: u64,
+    /// The sum of their sizes in bytes.
+    #[prost(uint64, tag = "5")]
+    pub provisioned: u64,
 }
-impl ::prost::Name for Placement {
-    const NAME: &'static str = "Placement";
+impl ::prost::Name for Definition {
+    const NAME: &'static str = "Definition";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Placement".into()
+        "blockd.v1.Definition".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Placement".into()
+        "/blockd.v1.Definition".into()
     }
 }
-/// Request of the `ReserveSpace` call.
+/// Request of the `GetProperties` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReserveSpaceRequest {
-    /// Name of the volume.
+pub struct GetPropertiesRequest {
+    /// Volume name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The data that is still to be written, counted once. 0 ends the reservation.
-    #[prost(uint64, tag = "2")]
-    pub remaining_bytes: u64,
 }
-impl ::prost::Name for ReserveSpaceRequest {
-    const NAME: &'static str = "ReserveSpaceRequest";
+impl ::prost::Name for GetPropertiesRequest {
+    const NAME: &'static str = "GetPropertiesRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ReserveSpaceRequest".into()
+        "blockd.v1.GetPropertiesRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ReserveSpaceRequest".into()
+        "/blockd.v1.GetPropertiesRequest".into()
+    }
+}
+/// The properties of a volume.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeProperties {
+    /// All properties, in the order of display. Instead of `expires_after` there is `expires`, which is a date.
+    #[prost(message, repeated, tag = "1")]
+    pub properties: ::prost::alloc::vec::Vec<PropertyValue>,
+}
+impl ::prost::Name for VolumeProperties {
+    const NAME: &'static str = "VolumeProperties";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeProperties".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeProperties".into()
+    }
+}
+/// The value of one property.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PropertyValue {
+    /// Name of the property.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Its value, or `none`.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// `default`, `local`, `class NAME` or `project NAME`.
+    #[prost(string, tag = "3")]
+    pub source: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PropertyValue {
+    const NAME: &'static str = "PropertyValue";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PropertyValue".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PropertyValue".into()
+    }
+}
+/// A setting of the cluster, or a property that a project or a class sets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Setting {
+    /// Name of the setting.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Value, formatted for display.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Setting {
+    const NAME: &'static str = "Setting";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Setting".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Setting".into()
+    }
+}
+/// Request of the `ShowProject` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowProjectRequest {
+    /// Name of the project.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShowProjectRequest {
+    const NAME: &'static str = "ShowProjectRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowProjectRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowProjectRequest".into()
+    }
+}
+/// How a write treats an existing project or class.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WriteMode {
+    /// It must exist, and keeps the properties that the request does not mention.
+    Update = 0,
+    /// It must not exist.
+    Create = 1,
+    /// It is created if necessary, and loses the properties that the request does not mention.
+    Replace = 2,
+}
+impl WriteMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Update => "WRITE_MODE_UPDATE",
+            Self::Create => "WRITE_MODE_CREATE",
+            Self::Replace => "WRITE_MODE_REPLACE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WRITE_MODE_UPDATE" => Some(Self::Update),
+            "WRITE_MODE_CREATE" => Some(Self::Create),
+            "WRITE_MODE_REPLACE" => Some(Self::Replace),
+            _ => None,
+        }
     }
 }
 /// Request of the `PublishVolume` call.
@@ -5530,2731 +5764,870 @@ impl FreezeState {
         }
     }
 }
-/// Totals of one kind of operation over some period.
+/// A record.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OperationTotals {
-    /// Number of completed operations, including failed ones.
-    #[prost(uint64, tag = "1")]
-    pub count: u64,
-    /// Bytes that the successful operations transferred.
-    #[prost(uint64, tag = "2")]
-    pub bytes: u64,
-    /// Number of failed operations.
-    #[prost(uint64, tag = "3")]
-    pub errors: u64,
-    /// Sum of the latencies, in nanoseconds.
-    #[prost(uint64, tag = "4")]
-    pub latency_ns: u64,
-    /// Number of operations in each bucket of `api::telemetry::LATENCY_BOUNDS_US`, followed by the number of slower
-    /// ones. The counts are not cumulative, and trailing zeroes may be omitted.
-    #[prost(uint64, repeated, tag = "5")]
-    pub buckets: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for OperationTotals {
-    const NAME: &'static str = "OperationTotals";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.OperationTotals".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.OperationTotals".into()
-    }
-}
-/// Totals of the I/O on a volume or a drive over some period.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct IoTotals {
-    /// Length of the period, in milliseconds.
-    #[prost(uint64, tag = "1")]
-    pub period_ms: u64,
-    /// Reads.
-    #[prost(message, optional, tag = "2")]
-    pub read: ::core::option::Option<OperationTotals>,
-    /// Writes.
-    #[prost(message, optional, tag = "3")]
-    pub write: ::core::option::Option<OperationTotals>,
-    /// Flushes.
-    #[prost(message, optional, tag = "4")]
-    pub flush: ::core::option::Option<OperationTotals>,
-}
-impl ::prost::Name for IoTotals {
-    const NAME: &'static str = "IoTotals";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.IoTotals".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.IoTotals".into()
-    }
-}
-/// A node's periodic report. blockd sends one every two seconds.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeReport {
-    /// The node's wall clock when it sent the report, in Unix milliseconds.
-    #[prost(uint64, tag = "1")]
-    pub wall_ms: u64,
-    /// The volumes and snapshots on which this node's guests had requests since the previous report.
-    #[prost(message, repeated, tag = "2")]
-    pub volumes: ::prost::alloc::vec::Vec<VolumeActivity>,
-    /// The mounted drives.
-    #[prost(message, repeated, tag = "3")]
-    pub drives: ::prost::alloc::vec::Vec<DriveActivity>,
-    /// The connections to each other node.
-    #[prost(message, repeated, tag = "4")]
-    pub links: ::prost::alloc::vec::Vec<LinkActivity>,
-    /// The space that each volume occupies on this node. Unset if it has not changed since the previous report.
-    #[prost(message, optional, tag = "5")]
-    pub space: ::core::option::Option<SpaceReport>,
-    /// When the node's certificate expires, in Unix milliseconds.
-    #[prost(uint64, tag = "6")]
-    pub certificate_expires_ms: u64,
-    /// The `host:port` at which the node serves its metrics over HTTPS. Empty if it does not.
-    #[prost(string, tag = "7")]
-    pub metrics_address: ::prost::alloc::string::String,
-    /// The CPU time that blockd used since the previous report, in cores.
-    #[prost(double, tag = "8")]
-    pub cpu_cores: f64,
-    /// blockd's resident memory in bytes.
-    #[prost(uint64, tag = "9")]
-    pub memory_bytes: u64,
-    /// The `host:port` at which the node serves NBD over TCP, or empty.
-    #[prost(string, tag = "10")]
-    pub nbd_address: ::prost::alloc::string::String,
-    /// The state of its read cache.
-    #[prost(message, optional, tag = "200")]
-    pub cache: ::core::option::Option<CacheStats>,
-    /// Its shards, by index.
-    #[prost(message, repeated, tag = "210")]
-    pub shards: ::prost::alloc::vec::Vec<ShardActivity>,
-    /// The number of shards that it would run after a restart.
-    #[prost(uint32, tag = "211")]
-    pub shards_after_restart: u32,
-}
-impl ::prost::Name for NodeReport {
-    const NAME: &'static str = "NodeReport";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.NodeReport".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.NodeReport".into()
-    }
-}
-/// One of the threads that serve a node's drives and volumes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShardActivity {
-    /// The CPU time that the thread used since the previous report, in cores.
-    #[prost(double, tag = "1")]
-    pub cpu_cores: f64,
-    /// The ids of its drives.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
-    pub drives: ::prost::alloc::vec::Vec<u64>,
-    /// The number of volumes and snapshots that clients have open on it.
-    #[prost(uint32, tag = "3")]
-    pub volume_count: u32,
-    /// The names of the first 32 of them, in alphabetical order.
-    #[prost(string, repeated, tag = "4")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ShardActivity {
-    const NAME: &'static str = "ShardActivity";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShardActivity".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShardActivity".into()
-    }
-}
-/// Response of the `Report` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReportResponse {
-    /// If true, the leader has no `space` from this node, and the next report should include it.
-    #[prost(bool, tag = "1")]
-    pub needs_space: bool,
-    /// The cluster setting `remote_nbd`.
-    #[prost(bool, tag = "2")]
-    pub remote_nbd: bool,
-    /// The node's drives.
-    #[prost(message, repeated, tag = "185")]
-    pub drives: ::prost::alloc::vec::Vec<DriveRecord>,
-    /// The settings of the read cache. Without them, the node keeps its current ones.
-    #[prost(message, optional, tag = "200")]
-    pub cache: ::core::option::Option<CacheSettings>,
-}
-impl ::prost::Name for ReportResponse {
-    const NAME: &'static str = "ReportResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ReportResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ReportResponse".into()
-    }
-}
-/// The cluster's record of a drive.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DriveRecord {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// Name of its pool.
-    #[prost(string, tag = "2")]
-    pub pool: ::prost::alloc::string::String,
-}
-impl ::prost::Name for DriveRecord {
-    const NAME: &'static str = "DriveRecord";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DriveRecord".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DriveRecord".into()
-    }
-}
-/// The guests' requests to one volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeActivity {
-    /// Name of the volume, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The completed requests.
-    #[prost(message, optional, tag = "2")]
-    pub io: ::core::option::Option<IoTotals>,
-    /// Number of requests in flight.
-    #[prost(uint32, tag = "3")]
-    pub in_flight: u32,
-    /// Age of the oldest request in flight, in milliseconds.
-    #[prost(uint64, tag = "4")]
-    pub oldest_request_ms: u64,
-}
-impl ::prost::Name for VolumeActivity {
-    const NAME: &'static str = "VolumeActivity";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeActivity".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeActivity".into()
-    }
-}
-/// The operations that blockd submitted to one drive, including those of background work.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DriveActivity {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// The operations since the previous report.
-    #[prost(message, optional, tag = "2")]
-    pub io: ::core::option::Option<IoTotals>,
-    /// The operations of about the last minute.
-    #[prost(message, optional, tag = "3")]
-    pub recent: ::core::option::Option<IoTotals>,
-    /// The device's own health data. Unset if there is none.
-    #[prost(message, optional, tag = "4")]
-    pub health: ::core::option::Option<DeviceHealth>,
-}
-impl ::prost::Name for DriveActivity {
-    const NAME: &'static str = "DriveActivity";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DriveActivity".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DriveActivity".into()
-    }
-}
-/// A device's self-assessment (SMART). A field is unset if the device does not provide it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DeviceHealth {
-    /// Model name.
-    #[prost(string, tag = "1")]
-    pub model: ::prost::alloc::string::String,
-    /// Serial number.
-    #[prost(string, tag = "2")]
-    pub serial: ::prost::alloc::string::String,
-    /// False if the device predicts its own failure.
-    #[prost(bool, optional, tag = "3")]
-    pub passed: ::core::option::Option<bool>,
-    /// The part of the rated endurance that is used up. It can exceed 1.
-    #[prost(double, optional, tag = "4")]
-    pub wear_ratio: ::core::option::Option<f64>,
-    /// Number of unrecoverable media errors in the device's life.
-    #[prost(uint64, optional, tag = "5")]
-    pub media_errors: ::core::option::Option<u64>,
-    /// Temperature in degrees Celsius.
-    #[prost(double, optional, tag = "6")]
-    pub temperature_celsius: ::core::option::Option<f64>,
-    /// When the values were read, in Unix milliseconds.
-    #[prost(uint64, tag = "7")]
-    pub read_ms: u64,
-    /// When `media_errors` was last seen to increase, in Unix milliseconds.
-    #[prost(uint64, optional, tag = "8")]
-    pub media_errors_rose_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for DeviceHealth {
-    const NAME: &'static str = "DeviceHealth";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeviceHealth".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeviceHealth".into()
-    }
-}
-/// The replication traffic between a node and one peer.
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
-pub struct LinkActivity {
-    /// Id of the peer.
-    #[prost(uint32, tag = "1")]
-    pub peer: u32,
-    /// Whether the node has a working connection to the peer.
-    #[prost(bool, tag = "2")]
-    pub connected: bool,
-    /// The shortest round trip that TCP has measured in the last five minutes, in seconds. Unset without a connection.
-    #[prost(double, optional, tag = "3")]
-    pub round_trip_seconds: ::core::option::Option<f64>,
-    /// Bytes per second sent since the previous report.
-    #[prost(double, tag = "4")]
-    pub sent_bytes_per_second: f64,
-    /// Bytes per second received since the previous report.
-    #[prost(double, tag = "5")]
-    pub received_bytes_per_second: f64,
-}
-impl ::prost::Name for LinkActivity {
-    const NAME: &'static str = "LinkActivity";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LinkActivity".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LinkActivity".into()
-    }
-}
-/// The space in use on the serving drives of a node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SpaceReport {
-    /// The drives that were counted.
-    #[prost(uint64, repeated, tag = "1")]
-    pub drives: ::prost::alloc::vec::Vec<u64>,
-    /// Allocated bytes by branch id, including snapshots. Branches without data are omitted.
-    #[prost(map = "uint64, uint64", tag = "2")]
-    pub branches: ::std::collections::HashMap<u64, u64>,
-}
-impl ::prost::Name for SpaceReport {
-    const NAME: &'static str = "SpaceReport";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SpaceReport".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SpaceReport".into()
-    }
-}
-/// Request of the `Examinations` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExaminationsRequest {}
-impl ::prost::Name for ExaminationsRequest {
-    const NAME: &'static str = "ExaminationsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExaminationsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExaminationsRequest".into()
-    }
-}
-/// The leader's request that a node examine itself, or grow one of its drives.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExaminationOrder {
-    /// Identifies the order in the result.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// The subjects of the examination.
-    #[prost(message, optional, tag = "2")]
-    pub request: ::core::option::Option<ExamineRequest>,
-    /// If set, the node grows a drive instead.
-    #[prost(message, optional, tag = "3")]
-    pub growth: ::core::option::Option<GrowthOrder>,
-    /// If set, the node carries out this order instead.
-    #[prost(message, optional, tag = "4")]
-    pub host: ::core::option::Option<HostOrder>,
-}
-impl ::prost::Name for ExaminationOrder {
-    const NAME: &'static str = "ExaminationOrder";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExaminationOrder".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExaminationOrder".into()
-    }
-}
-/// The leader's request that a node add the unused space of a device to its drive.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GrowthOrder {
-    /// Id of the whole drive.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// As in `GrowDriveRequest`.
-    #[prost(string, tag = "2")]
-    pub force: ::prost::alloc::string::String,
-    /// Only check whether the drive could grow.
-    #[prost(bool, tag = "3")]
-    pub check_only: bool,
-}
-impl ::prost::Name for GrowthOrder {
-    const NAME: &'static str = "GrowthOrder";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GrowthOrder".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GrowthOrder".into()
-    }
-}
-/// Response of the `GrowDrive` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DriveGrowth {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// The capacity in bytes that the drive has now.
-    #[prost(uint64, tag = "2")]
-    pub capacity: u64,
-    /// The capacity in bytes that this call has added. It is 0 if the drive already used all of its device.
-    #[prost(uint64, tag = "3")]
-    pub added: u64,
-}
-impl ::prost::Name for DriveGrowth {
-    const NAME: &'static str = "DriveGrowth";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DriveGrowth".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DriveGrowth".into()
-    }
-}
-/// Request of the `Examine` call. The nodes always report their problems.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExamineRequest {
-    /// If true, each node tests its network path to every other node. This takes up to four seconds.
-    #[prost(bool, tag = "1")]
-    pub links: bool,
-    /// If true, each node times a few reads from each of its drives.
-    #[prost(bool, tag = "2")]
-    pub drives: bool,
-    /// If not empty, the nodes report their statistics of this volume.
-    #[prost(string, tag = "3")]
-    pub volume: ::prost::alloc::string::String,
-    /// If true, the nodes send their recent log lines and their metrics pages.
-    #[prost(bool, tag = "4")]
-    pub logs: bool,
-}
-impl ::prost::Name for ExamineRequest {
-    const NAME: &'static str = "ExamineRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExamineRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExamineRequest".into()
-    }
-}
-/// Response of the `Examine` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Examination {
-    /// One entry per node that has responded in time, by node id.
-    #[prost(message, repeated, tag = "1")]
-    pub nodes: ::prost::alloc::vec::Vec<NodeExamination>,
-}
-impl ::prost::Name for Examination {
-    const NAME: &'static str = "Examination";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Examination".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Examination".into()
-    }
-}
-/// The result of an examination on one node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeExamination {
-    /// The id of the order.
-    #[prost(uint64, tag = "1")]
-    pub order: u64,
-    /// Node id. The leader sets it.
-    #[prost(uint32, tag = "2")]
-    pub node: u32,
-    /// One human-readable line per problem that the node knows of.
-    #[prost(string, repeated, tag = "3")]
-    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// One entry per other node.
-    #[prost(message, repeated, tag = "4")]
-    pub links: ::prost::alloc::vec::Vec<LinkProbe>,
-    /// One entry per serving drive.
-    #[prost(message, repeated, tag = "5")]
-    pub drives: ::prost::alloc::vec::Vec<DriveProbe>,
-    /// The requests to the volume since it was attached here. Unset if it is not attached here.
-    #[prost(message, optional, tag = "6")]
-    pub volume: ::core::option::Option<VolumeActivity>,
-    /// The same for about the last minute.
-    #[prost(message, optional, tag = "7")]
-    pub volume_recent: ::core::option::Option<IoTotals>,
-    /// How long a message waited for the data path's event loop, in seconds.
-    #[prost(double, tag = "8")]
-    pub event_loop_delay_seconds: f64,
-    /// The most recent log lines.
-    #[prost(string, tag = "9")]
-    pub log: ::prost::alloc::string::String,
-    /// The node's `/metrics` page.
-    #[prost(string, tag = "10")]
-    pub metrics: ::prost::alloc::string::String,
-    /// An estimate of the memory that the tables and block maps need when the node's drives are full, in bytes.
-    #[prost(uint64, tag = "13")]
-    pub memory_needed_bytes: u64,
-    /// The memory of the host in bytes, or 0 if unknown.
-    #[prost(uint64, tag = "23")]
-    pub host_memory_bytes: u64,
-    /// The result of an order to grow a drive. `Examine` never sets it.
-    #[prost(message, optional, tag = "33")]
-    pub growth: ::core::option::Option<DriveGrowth>,
-    /// Why such an order has failed.
-    #[prost(message, optional, tag = "43")]
-    pub growth_failure: ::core::option::Option<ErrorDetail>,
-    /// The result of a `HostOrder`. `Examine` never sets it.
-    #[prost(message, optional, tag = "53")]
-    pub host: ::core::option::Option<HostReply>,
-}
-impl ::prost::Name for NodeExamination {
-    const NAME: &'static str = "NodeExamination";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.NodeExamination".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.NodeExamination".into()
-    }
-}
-/// A test of the path from one node to the data port of another.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LinkProbe {
-    /// Id of the peer.
-    #[prost(uint32, tag = "1")]
-    pub peer: u32,
-    /// The peer's data address, as `host:port`.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-    /// Why an exchange over a new connection with small packets failed. Empty if it succeeded.
-    #[prost(string, tag = "3")]
-    pub small_error: ::prost::alloc::string::String,
-    /// The same for packets of the full size.
-    #[prost(string, tag = "4")]
-    pub large_error: ::prost::alloc::string::String,
-    /// The MTU of the route to the peer in bytes, or 0 if unknown.
-    #[prost(uint32, tag = "5")]
-    pub mtu: u32,
-    /// The shortest round trip of a small message, in seconds. Unset if the exchange failed.
-    #[prost(double, optional, tag = "6")]
-    pub round_trip_seconds: ::core::option::Option<f64>,
-    /// Whether datagrams from the peer arrived during the test. A failed connection does not reveal which
-    /// direction is broken, but this does.
-    #[prost(bool, tag = "7")]
-    pub received_datagrams: bool,
-}
-impl ::prost::Name for LinkProbe {
-    const NAME: &'static str = "LinkProbe";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LinkProbe".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LinkProbe".into()
-    }
-}
-/// A test of one drive.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DriveProbe {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// The median latency of 4 KiB reads, in seconds. Unset if the test failed.
-    #[prost(double, optional, tag = "2")]
-    pub read_seconds: ::core::option::Option<f64>,
-    /// Why the test failed, such as a timeout. Empty if it succeeded.
-    #[prost(string, tag = "3")]
-    pub error: ::prost::alloc::string::String,
-}
-impl ::prost::Name for DriveProbe {
-    const NAME: &'static str = "DriveProbe";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DriveProbe".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DriveProbe".into()
-    }
-}
-/// Request of the `CheckApiToken` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CheckApiTokenRequest {
-    /// The SHA-256 digest of the token's secret.
-    #[prost(bytes = "vec", tag = "1")]
-    pub hash: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CheckApiTokenRequest {
-    const NAME: &'static str = "CheckApiTokenRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CheckApiTokenRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CheckApiTokenRequest".into()
-    }
-}
-/// Response of the `CheckApiToken` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CheckApiTokenResponse {
-    /// The token. Unset if it is unknown, revoked or expired.
-    #[prost(message, optional, tag = "1")]
-    pub token: ::core::option::Option<ApiToken>,
-}
-impl ::prost::Name for CheckApiTokenResponse {
-    const NAME: &'static str = "CheckApiTokenResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CheckApiTokenResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CheckApiTokenResponse".into()
-    }
-}
-/// A token for the dashboard, the HTTP API and the metrics pages.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApiToken {
-    /// Token name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The role and its project, as in `CreateApiTokenRequest`.
-    #[prost(string, tag = "2")]
-    pub role: ::prost::alloc::string::String,
-    /// Creation time, in Unix milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub created_ms: u64,
-    /// When the token expires, in Unix milliseconds. Unset if it never does.
-    #[prost(uint64, optional, tag = "4")]
-    pub expires_ms: ::core::option::Option<u64>,
-    /// The user to whom the token belongs, if any. With an empty `name`, the message describes that user's login.
-    #[prost(string, tag = "5")]
-    pub user: ::prost::alloc::string::String,
-    /// After `CreateApiToken` has replaced a token, the daemons that may still accept the old one, as in `node n1`.
-    /// Make sure that they are stopped, or reconnect them.
-    #[prost(string, repeated, tag = "6")]
-    pub not_in_force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ApiToken {
-    const NAME: &'static str = "ApiToken";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ApiToken".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ApiToken".into()
-    }
-}
-/// A list of tiers.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tiers {
-    /// The tiers that have been set up, from hot to cold.
-    #[prost(message, repeated, tag = "1")]
-    pub tiers: ::prost::alloc::vec::Vec<Tier>,
-}
-impl ::prost::Name for Tiers {
-    const NAME: &'static str = "Tiers";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tiers".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tiers".into()
-    }
-}
-/// A tier and its contents.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tier {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Its pool, or for the cold tier, its repository.
-    #[prost(string, tag = "2")]
-    pub location: ::prost::alloc::string::String,
-    /// Number of its volumes.
-    #[prost(uint64, tag = "3")]
-    pub volumes: u64,
-    /// The data of those volumes, counting one copy.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// The limit on that data.
-    #[prost(uint64, optional, tag = "5")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The price of 10^9 bytes for one month.
-    #[prost(double, tag = "6")]
-    pub cost_per_gb: f64,
-    /// The price of its data for one month.
-    #[prost(double, tag = "7")]
-    pub cost_per_month: f64,
-}
-impl ::prost::Name for Tier {
-    const NAME: &'static str = "Tier";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tier".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tier".into()
-    }
-}
-/// The tiers of the volumes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeTiers {
-    /// The volumes, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub volumes: ::prost::alloc::vec::Vec<VolumeTier>,
-}
-impl ::prost::Name for VolumeTiers {
-    const NAME: &'static str = "VolumeTiers";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeTiers".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeTiers".into()
-    }
-}
-/// The tier of one volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeTier {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Its tier, unless its pool belongs to none.
-    #[prost(enumeration = "TierLevel", tag = "2")]
-    pub tier: i32,
-    /// Its pool.
-    #[prost(string, tag = "3")]
-    pub pool: ::prost::alloc::string::String,
-    /// The space that one copy occupies, or had occupied before the volume went cold.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// The state of its cold copy, if it has one.
-    #[prost(enumeration = "ColdState", tag = "5")]
-    pub cold_state: i32,
-    /// When a guest last attached or detached, in Unix milliseconds.
-    #[prost(uint64, tag = "6")]
-    pub last_used_ms: u64,
-    /// Whether it is attached now.
-    #[prost(bool, tag = "7")]
-    pub attached: bool,
-}
-impl ::prost::Name for VolumeTier {
-    const NAME: &'static str = "VolumeTier";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeTier".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeTier".into()
-    }
-}
-/// Request of the `SetTier` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetTierRequest {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Its pool, or for the cold tier, its repository. A new tier needs this.
-    #[prost(string, optional, tag = "2")]
-    pub location: ::core::option::Option<::prost::alloc::string::String>,
-    /// The amount of data above which no volume is moved into the tier, or 0 for no limit.
-    #[prost(uint64, optional, tag = "3")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The price of 10^9 bytes for one month.
-    #[prost(double, optional, tag = "4")]
-    pub cost_per_gb: ::core::option::Option<f64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetTierRequest {
-    const NAME: &'static str = "SetTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetTierRequest".into()
-    }
-}
-/// Request of the `UnsetTier` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UnsetTierRequest {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for UnsetTierRequest {
-    const NAME: &'static str = "UnsetTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.UnsetTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.UnsetTierRequest".into()
-    }
-}
-/// Request of the `MoveToTier` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MoveToTierRequest {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its new tier.
-    #[prost(enumeration = "TierLevel", tag = "2")]
-    pub tier: i32,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for MoveToTierRequest {
-    const NAME: &'static str = "MoveToTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MoveToTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MoveToTierRequest".into()
-    }
-}
-/// Request of the `RecallVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecallVolumeRequest {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether to restore nothing. The volume keeps what it holds locally, and its backups are unpinned.
-    #[prost(bool, tag = "2")]
-    pub abandon: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether to leave out the snapshots whose backups are damaged, instead of failing.
-    #[prost(bool, tag = "4")]
-    pub skip_damaged: bool,
-}
-impl ::prost::Name for RecallVolumeRequest {
-    const NAME: &'static str = "RecallVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecallVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecallVolumeRequest".into()
-    }
-}
-/// A list of lifecycle rules.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecycleRules {
-    /// The rules, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub rules: ::prost::alloc::vec::Vec<LifecycleRule>,
-}
-impl ::prost::Name for LifecycleRules {
-    const NAME: &'static str = "LifecycleRules";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleRules".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleRules".into()
-    }
-}
-/// A rule that moves or deletes the objects which meet all its conditions.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecycleRule {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its action. If several rules select an object, the one that goes furthest wins.
-    #[prost(enumeration = "LifecycleAction", tag = "2")]
-    pub action: i32,
-    /// Whether it is applied.
-    #[prost(bool, tag = "3")]
-    pub enabled: bool,
-    /// Whether it selects snapshots instead of volumes.
-    #[prost(bool, tag = "4")]
-    pub snapshots: bool,
-    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
-    #[prost(string, optional, tag = "5")]
-    pub pattern: ::core::option::Option<::prost::alloc::string::String>,
-    /// The conditions on the object's labels.
-    #[prost(string, optional, tag = "6")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
-    /// The tier in which a volume must be.
-    #[prost(enumeration = "TierLevel", tag = "7")]
-    pub from: i32,
-    /// The least time since a volume was used, or since a snapshot was taken.
-    #[prost(uint64, optional, tag = "8")]
-    pub min_age_ms: ::core::option::Option<u64>,
-    /// The least space that one replica of a volume occupies, or the least size of a snapshot.
-    #[prost(uint64, optional, tag = "9")]
-    pub min_bytes: ::core::option::Option<u64>,
-    /// A volume must have been attached less often than this per day.
-    #[prost(double, optional, tag = "10")]
-    pub max_accesses_per_day: ::core::option::Option<f64>,
-}
-impl ::prost::Name for LifecycleRule {
-    const NAME: &'static str = "LifecycleRule";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleRule".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleRule".into()
-    }
-}
-/// Request of the `SetLifecycleRule` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetLifecycleRuleRequest {
-    /// The rule.
-    #[prost(message, optional, tag = "1")]
-    pub rule: ::core::option::Option<LifecycleRule>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetLifecycleRuleRequest {
-    const NAME: &'static str = "SetLifecycleRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetLifecycleRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetLifecycleRuleRequest".into()
-    }
-}
-/// Request of the `EnableLifecycleRule` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnableLifecycleRuleRequest {
-    /// Name of the rule.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether it is to be applied.
-    #[prost(bool, tag = "2")]
-    pub enabled: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for EnableLifecycleRuleRequest {
-    const NAME: &'static str = "EnableLifecycleRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EnableLifecycleRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EnableLifecycleRuleRequest".into()
-    }
-}
-/// Request of the `PlanLifecycle` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PlanLifecycleRequest {
-    /// Evaluate only this rule, even if it is disabled.
-    #[prost(string, optional, tag = "1")]
-    pub rule: ::core::option::Option<::prost::alloc::string::String>,
-    /// Evaluate the rules as if this time had passed without any use.
-    #[prost(uint64, tag = "2")]
-    pub later_ms: u64,
-}
-impl ::prost::Name for PlanLifecycleRequest {
-    const NAME: &'static str = "PlanLifecycleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PlanLifecycleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PlanLifecycleRequest".into()
-    }
-}
-/// The steps that the lifecycle rules require.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecyclePlan {
-    /// The steps.
-    #[prost(message, repeated, tag = "1")]
-    pub steps: ::prost::alloc::vec::Vec<LifecycleStep>,
-}
-impl ::prost::Name for LifecyclePlan {
-    const NAME: &'static str = "LifecyclePlan";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecyclePlan".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecyclePlan".into()
-    }
-}
-/// The action that a rule requires for one object.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LifecycleStep {
-    /// `VOLUME` or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub object: ::prost::alloc::string::String,
-    /// The id of the volume.
-    #[prost(uint64, tag = "2")]
-    pub volume_id: u64,
-    /// Name of the rule.
-    #[prost(string, tag = "3")]
-    pub rule: ::prost::alloc::string::String,
-    /// The action.
-    #[prost(enumeration = "LifecycleAction", tag = "4")]
-    pub action: i32,
-    /// The object's age, in the sense of the rule.
-    #[prost(uint64, tag = "5")]
-    pub age_ms: u64,
-    /// The object's size, in the sense of the rule.
-    #[prost(uint64, tag = "6")]
-    pub bytes: u64,
-    /// Why the step is not taken, if it is not.
-    #[prost(string, optional, tag = "7")]
-    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for LifecycleStep {
-    const NAME: &'static str = "LifecycleStep";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleStep".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleStep".into()
-    }
-}
-/// The settings of all read caches.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheConfig {
-    /// The limit on the memory of each cache. 0 turns the caches off.
-    #[prost(uint64, tag = "1")]
-    pub max_bytes: u64,
-    /// The limit on the number of entries in each cache.
-    #[prost(uint64, tag = "2")]
-    pub max_entries: u64,
-    /// The limit on the age of an entry.
-    #[prost(uint64, tag = "3")]
-    pub ttl_ms: u64,
-    /// Whether entries in memory are compressed with LZ4.
-    #[prost(bool, tag = "4")]
-    pub compress: bool,
-    /// The most bytes that are fetched ahead of a sequential reader.
-    #[prost(uint64, tag = "5")]
-    pub read_ahead_bytes: u64,
-    /// The Redis servers through which the caches share entries, as `host:port`.
-    #[prost(string, repeated, tag = "6")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for CacheConfig {
-    const NAME: &'static str = "CacheConfig";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheConfig".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheConfig".into()
-    }
-}
-/// Request of the `SetCache` call. The settings that it omits keep their values.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetCacheRequest {
-    /// The limit on the memory of each cache: 0, or at least 1 MiB.
-    #[prost(uint64, optional, tag = "1")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The limit on the number of entries in each cache.
-    #[prost(uint64, optional, tag = "2")]
-    pub max_entries: ::core::option::Option<u64>,
-    /// The limit on the age of an entry, at least a second.
-    #[prost(uint64, optional, tag = "3")]
-    pub ttl_ms: ::core::option::Option<u64>,
-    /// Whether entries in memory are compressed with LZ4.
-    #[prost(bool, optional, tag = "4")]
-    pub compress: ::core::option::Option<bool>,
-    /// The most bytes that are fetched ahead of a sequential reader, up to 16 MiB.
-    #[prost(uint64, optional, tag = "5")]
-    pub read_ahead_bytes: ::core::option::Option<u64>,
-    /// The Redis servers, as `host:port`.
-    #[prost(string, repeated, tag = "6")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Their password, or the empty string for none.
-    #[prost(string, optional, tag = "7")]
-    pub redis_password: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether to stop using Redis, and to forget its password and the key of its entries.
-    #[prost(bool, tag = "8")]
-    pub no_redis: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "9")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetCacheRequest {
-    const NAME: &'static str = "SetCacheRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetCacheRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetCacheRequest".into()
-    }
-}
-/// Everything that deletes or overwrites data by itself.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Review {
-    /// When the metadata was restored, if all of it has been paused since.
-    #[prost(uint64, optional, tag = "1")]
-    pub paused_since_ms: ::core::option::Option<u64>,
-    /// The objects to review.
-    #[prost(message, repeated, tag = "2")]
-    pub items: ::prost::alloc::vec::Vec<ReviewItem>,
-}
-impl ::prost::Name for Review {
-    const NAME: &'static str = "Review";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Review".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Review".into()
-    }
-}
-/// An object that an administrator should review after a restore of the metadata.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReviewItem {
-    /// Its kind and its name, such as `backup policy vms`.
-    #[prost(string, tag = "1")]
-    pub object: ::prost::alloc::string::String,
-    /// Its effect while the cluster is not paused.
-    #[prost(string, tag = "2")]
-    pub effect: ::prost::alloc::string::String,
-    /// The command that shows or changes this.
-    #[prost(string, tag = "3")]
-    pub command: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ReviewItem {
-    const NAME: &'static str = "ReviewItem";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ReviewItem".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ReviewItem".into()
-    }
-}
-/// Request of the `ResumeCluster` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ResumeClusterRequest {
-    /// Volumes that an interrupted restore has left on hold, and that guests may use as they are.
-    #[prost(string, repeated, tag = "1")]
-    pub release: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for ResumeClusterRequest {
-    const NAME: &'static str = "ResumeClusterRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ResumeClusterRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ResumeClusterRequest".into()
-    }
-}
-/// Request of the `DeleteByRule` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteByRuleRequest {
-    /// Name of the rule.
-    #[prost(string, tag = "1")]
-    pub rule: ::prost::alloc::string::String,
-    /// `VOLUME` or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "2")]
-    pub object: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeleteByRuleRequest {
-    const NAME: &'static str = "DeleteByRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeleteByRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeleteByRuleRequest".into()
-    }
-}
-/// A tier of storage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TierLevel {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The pool for volumes in active use.
-    Hot = 1,
-    /// A cheaper pool.
-    Warm = 2,
-    /// A backup repository.
-    Cold = 3,
-}
-impl TierLevel {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
-            Self::Hot => "TIER_LEVEL_HOT",
-            Self::Warm => "TIER_LEVEL_WARM",
-            Self::Cold => "TIER_LEVEL_COLD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
-            "TIER_LEVEL_HOT" => Some(Self::Hot),
-            "TIER_LEVEL_WARM" => Some(Self::Warm),
-            "TIER_LEVEL_COLD" => Some(Self::Cold),
-            _ => None,
-        }
-    }
-}
-/// Where the data of a volume with a cold copy is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ColdState {
-    /// The volume has no cold copy.
-    Unspecified = 0,
-    /// The cold copy is being made. All local data is intact.
-    Archiving = 1,
-    /// The cold copy is verified, and the local data is being freed.
-    Freeing = 2,
-    /// Only the repository has the data.
-    Cold = 3,
-    /// The cold copy is being restored.
-    Recalling = 4,
-    /// After a loss of metadata, a guest has used the volume although its data is in the repository.
-    Conflict = 5,
-}
-impl ColdState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "COLD_STATE_UNSPECIFIED",
-            Self::Archiving => "COLD_STATE_ARCHIVING",
-            Self::Freeing => "COLD_STATE_FREEING",
-            Self::Cold => "COLD_STATE_COLD",
-            Self::Recalling => "COLD_STATE_RECALLING",
-            Self::Conflict => "COLD_STATE_CONFLICT",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "COLD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "COLD_STATE_ARCHIVING" => Some(Self::Archiving),
-            "COLD_STATE_FREEING" => Some(Self::Freeing),
-            "COLD_STATE_COLD" => Some(Self::Cold),
-            "COLD_STATE_RECALLING" => Some(Self::Recalling),
-            "COLD_STATE_CONFLICT" => Some(Self::Conflict),
-            _ => None,
-        }
-    }
-}
-/// The action of a lifecycle rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum LifecycleAction {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Moves a volume to the hot tier.
-    MoveToHot = 1,
-    /// Moves a volume to the warm tier.
-    MoveToWarm = 2,
-    /// Moves a volume or a snapshot to the cold tier.
-    MoveToCold = 3,
-    /// Moves a volume to the trash, or deletes a snapshot.
-    Delete = 4,
-}
-impl LifecycleAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "LIFECYCLE_ACTION_UNSPECIFIED",
-            Self::MoveToHot => "LIFECYCLE_ACTION_MOVE_TO_HOT",
-            Self::MoveToWarm => "LIFECYCLE_ACTION_MOVE_TO_WARM",
-            Self::MoveToCold => "LIFECYCLE_ACTION_MOVE_TO_COLD",
-            Self::Delete => "LIFECYCLE_ACTION_DELETE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "LIFECYCLE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "LIFECYCLE_ACTION_MOVE_TO_HOT" => Some(Self::MoveToHot),
-            "LIFECYCLE_ACTION_MOVE_TO_WARM" => Some(Self::MoveToWarm),
-            "LIFECYCLE_ACTION_MOVE_TO_COLD" => Some(Self::MoveToCold),
-            "LIFECYCLE_ACTION_DELETE" => Some(Self::Delete),
-            _ => None,
-        }
-    }
-}
-/// The empty response of a call that succeeded.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Done {}
-impl ::prost::Name for Done {
-    const NAME: &'static str = "Done";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Done".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Done".into()
-    }
-}
-/// Request of the `Metad` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetadRequest {
-    /// On the local socket, the `host:port` of another metad to ask instead.
-    #[prost(string, tag = "130")]
-    pub relay_to: ::prost::alloc::string::String,
-    /// If true, the response includes the recent log lines. Only administrators receive them.
-    #[prost(bool, tag = "170")]
-    pub with_log: bool,
-}
-impl ::prost::Name for MetadRequest {
-    const NAME: &'static str = "MetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadRequest".into()
-    }
-}
-/// Identity and Raft state of one metad.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct MetadInfo {
-    /// Metad id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Advertised address, as `host:port`.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-    /// Cluster id, 16 bytes, big-endian. Empty if the metad has no cluster yet.
-    #[prost(bytes = "vec", tag = "3")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-    /// Its part in the Raft group.
-    #[prost(enumeration = "MetadRole", tag = "304")]
-    pub role: i32,
-    /// Current Raft term.
-    #[prost(uint64, tag = "5")]
-    pub term: u64,
-    /// Id of the leader as this metad knows it, or 0 if none is known.
-    #[prost(uint64, tag = "6")]
-    pub leader: u64,
-    /// Address of the leader. Empty if none is known.
-    #[prost(string, tag = "7")]
-    pub leader_address: ::prost::alloc::string::String,
-    /// Index of the last log entry.
-    #[prost(uint64, tag = "8")]
-    pub last_log: u64,
-    /// Index of the last applied log entry.
-    #[prost(uint64, tag = "9")]
-    pub applied: u64,
-    /// Index of the last log entry that the current Raft snapshot covers.
-    #[prost(uint64, tag = "10")]
-    pub snapshot: u64,
-    /// The members of the Raft group.
-    #[prost(message, repeated, tag = "11")]
-    pub members: ::prost::alloc::vec::Vec<MetadMember>,
-    /// Software version of the daemon.
-    #[prost(string, tag = "12")]
-    pub version: ::prost::alloc::string::String,
-    /// The lowest feature level that the daemon supports.
-    #[prost(uint32, tag = "160")]
-    pub level_min: u32,
-    /// The highest feature level that the daemon supports.
-    #[prost(uint32, tag = "161")]
-    pub level_max: u32,
-    /// The address of this metad's dashboard, such as `<https://10.0.0.1:7443`.> Empty if it serves none.
-    #[prost(string, tag = "170")]
-    pub dashboard: ::prost::alloc::string::String,
-    /// This metad's wall clock, in Unix milliseconds.
-    #[prost(uint64, tag = "171")]
-    pub wall_ms: u64,
-    /// When this metad's certificate expires, in Unix milliseconds.
-    #[prost(uint64, tag = "172")]
-    pub certificate_expires_ms: u64,
-    /// The most recent log lines, if they were requested.
-    #[prost(string, tag = "173")]
-    pub log: ::prost::alloc::string::String,
-    /// The certificates of the cluster's authorities, in PEM encoding. They are public.
-    #[prost(string, tag = "174")]
-    pub authorities_pem: ::prost::alloc::string::String,
-    /// The state of its key file, for callers that may list keys. `name` is empty.
-    #[prost(message, optional, tag = "195")]
-    pub keys: ::core::option::Option<MetadKeys>,
-}
-impl ::prost::Name for MetadInfo {
-    const NAME: &'static str = "MetadInfo";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadInfo".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadInfo".into()
-    }
-}
-/// A member of the Raft group.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetadMember {
-    /// Metad id, at least 1.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Advertised address, as `host:port`.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-    /// True for a voter, false for a learner.
-    #[prost(bool, tag = "3")]
-    pub voter: bool,
-    /// Highest log index known to be replicated to this member. Only the leader sets it.
-    #[prost(uint64, optional, tag = "4")]
-    pub matched: ::core::option::Option<u64>,
-}
-impl ::prost::Name for MetadMember {
-    const NAME: &'static str = "MetadMember";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadMember".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadMember".into()
-    }
-}
-/// Request of the `Token` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TokenRequest {
-    /// How long the token is valid, in milliseconds, or 0 for one hour.
-    #[prost(uint64, tag = "130")]
-    pub ttl_ms: u64,
-    /// If true, the token can enroll a blockd but not a metad.
-    #[prost(bool, tag = "131")]
-    pub node_only: bool,
-}
-impl ::prost::Name for TokenRequest {
-    const NAME: &'static str = "TokenRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.TokenRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.TokenRequest".into()
-    }
-}
-/// Response of the `Token` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TokenResponse {
-    /// The join token. metad stores only a hash of its secret.
-    #[prost(string, tag = "1")]
-    pub token: ::prost::alloc::string::String,
-    /// When the token expires, in Unix milliseconds.
-    #[prost(uint64, tag = "130")]
-    pub expires_ms: u64,
-}
-impl ::prost::Name for TokenResponse {
-    const NAME: &'static str = "TokenResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.TokenResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.TokenResponse".into()
-    }
-}
-/// Request of the `CancelTokens` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CancelTokensRequest {}
-impl ::prost::Name for CancelTokensRequest {
-    const NAME: &'static str = "CancelTokensRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CancelTokensRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CancelTokensRequest".into()
-    }
-}
-/// Request of the `ListMetads` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListMetadsRequest {}
-impl ::prost::Name for ListMetadsRequest {
-    const NAME: &'static str = "ListMetadsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListMetadsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListMetadsRequest".into()
-    }
-}
-/// The enrolled metads.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Metads {
-    /// The voters and the standbys, by id.
-    #[prost(message, repeated, tag = "1")]
-    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
-}
-impl ::prost::Name for Metads {
-    const NAME: &'static str = "Metads";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Metads".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Metads".into()
-    }
-}
-/// A metad that has a certificate of the cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrolledMetad {
-    /// Metad id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Name of its host.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Advertised address, as `host:port`.
-    #[prost(string, tag = "3")]
-    pub address: ::prost::alloc::string::String,
-    /// True for a voter, false for a standby.
-    #[prost(bool, tag = "4")]
-    pub voter: bool,
-}
-impl ::prost::Name for EnrolledMetad {
-    const NAME: &'static str = "EnrolledMetad";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EnrolledMetad".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EnrolledMetad".into()
-    }
-}
-/// A certificate and the authorities that its holder must trust, in DER encoding.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Certificates {
-    /// The holder's certificate.
-    #[prost(bytes = "vec", tag = "1")]
-    pub certificate: ::prost::alloc::vec::Vec<u8>,
-    /// The authorities' certificates, the issuer first. There are two during a rotation.
-    #[prost(bytes = "vec", repeated, tag = "2")]
-    pub authorities: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// After `CreateUser` has replaced a certificate, the daemons that may still accept the old one, as in `node n1`.
-    /// Make sure that they are stopped, or reconnect them.
-    #[prost(string, repeated, tag = "3")]
-    pub not_in_force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for Certificates {
-    const NAME: &'static str = "Certificates";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Certificates".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Certificates".into()
-    }
-}
-/// Request of the `CreateUser` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateUserRequest {
-    /// User name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// `admin`, `operator`, `viewer`, `provisioner` or `nbd`. All but the last can be confined to a project, as in
-    /// `operator:lab`.
-    #[prost(string, tag = "2")]
-    pub role: ::prost::alloc::string::String,
-    /// The user's public key, as a SubjectPublicKeyInfo in DER encoding.
-    #[prost(bytes = "vec", tag = "3")]
-    pub public_key: ::prost::alloc::vec::Vec<u8>,
-    /// How long the certificate is valid, in milliseconds.
-    #[prost(uint64, tag = "4")]
-    pub ttl_ms: u64,
-    /// If true, an existing user gets the new certificate and role, and the old certificate is revoked.
-    #[prost(bool, tag = "5")]
-    pub replace: bool,
-    /// Request id, 16 random bytes.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CreateUserRequest {
-    const NAME: &'static str = "CreateUserRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CreateUserRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CreateUserRequest".into()
-    }
-}
-/// Request of the `ListUsers` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListUsersRequest {}
-impl ::prost::Name for ListUsersRequest {
-    const NAME: &'static str = "ListUsersRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListUsersRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListUsersRequest".into()
-    }
-}
-/// A list of users.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Users {
-    /// The users, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub users: ::prost::alloc::vec::Vec<User>,
-}
-impl ::prost::Name for Users {
-    const NAME: &'static str = "Users";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Users".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Users".into()
-    }
-}
-/// A person or program with a client certificate.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct User {
-    /// User name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The role and its project, as in `CreateUserRequest`.
-    #[prost(string, tag = "2")]
-    pub role: ::prost::alloc::string::String,
-    /// When the certificate expires, in Unix milliseconds. 0 if the user has none.
-    #[prost(uint64, tag = "3")]
-    pub expires_ms: u64,
-    /// True if the certificate is from an authority that has been or is being replaced.
-    #[prost(bool, tag = "4")]
-    pub outdated: bool,
-    /// The way in which the user logs in to the dashboard.
-    #[prost(enumeration = "LoginMethod", tag = "5")]
-    pub login: i32,
-    /// The names of the user's API tokens.
-    #[prost(string, repeated, tag = "6")]
-    pub tokens: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for User {
-    const NAME: &'static str = "User";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.User".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.User".into()
-    }
-}
-/// Request of the `DeleteUser` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteUserRequest {
-    /// User name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeleteUserRequest {
-    const NAME: &'static str = "DeleteUserRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeleteUserRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeleteUserRequest".into()
-    }
-}
-/// Request of the `RotateCa` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RotateCaRequest {
-    /// The step to take.
-    #[prost(enumeration = "RotationStep", tag = "1")]
-    pub step: i32,
-}
-impl ::prost::Name for RotateCaRequest {
-    const NAME: &'static str = "RotateCaRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RotateCaRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RotateCaRequest".into()
-    }
-}
-/// Response of the `RotateCa` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RotateCaResponse {
-    /// The daemons that are not known to use the current authorities, such as `node n1`.
-    #[prost(string, repeated, tag = "1")]
-    pub behind: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The SHA-256 fingerprint of the newest authority's certificate, in hexadecimal.
-    #[prost(string, tag = "2")]
-    pub fingerprint: ::prost::alloc::string::String,
-}
-impl ::prost::Name for RotateCaResponse {
-    const NAME: &'static str = "RotateCaResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RotateCaResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RotateCaResponse".into()
-    }
-}
-/// Request of the `AddMetad` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddMetadRequest {
-    /// Id of an enrolled metad.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-}
-impl ::prost::Name for AddMetadRequest {
-    const NAME: &'static str = "AddMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddMetadRequest".into()
-    }
-}
-/// Request of the `SetMetadAddresses` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetMetadAddressesRequest {
-    /// The id and the new address of each member that has moved.
-    #[prost(message, repeated, tag = "1")]
-    pub members: ::prost::alloc::vec::Vec<MetadMember>,
-}
-impl ::prost::Name for SetMetadAddressesRequest {
-    const NAME: &'static str = "SetMetadAddressesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetMetadAddressesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetMetadAddressesRequest".into()
-    }
-}
-/// Request of the `RemoveMetad` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveMetadRequest {
-    /// Id of the metad to remove.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// If true, the metad only leaves the Raft group and remains a standby.
-    #[prost(bool, tag = "130")]
-    pub demote: bool,
-}
-impl ::prost::Name for RemoveMetadRequest {
-    const NAME: &'static str = "RemoveMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RemoveMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RemoveMetadRequest".into()
-    }
-}
-/// A problem that a health check has found.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HealthCheck {
-    /// Severity.
-    #[prost(enumeration = "Health", tag = "1")]
-    pub health: i32,
-    /// Stable identifier of the check, such as `NODE_DOWN`.
-    #[prost(string, tag = "2")]
-    pub code: ::prost::alloc::string::String,
-    /// Human-readable description.
-    #[prost(string, tag = "3")]
-    pub text: ::prost::alloc::string::String,
-    /// When the problem began, in Unix milliseconds, if known.
-    #[prost(uint64, optional, tag = "4")]
-    pub since_ms: ::core::option::Option<u64>,
-    /// The automatic recovery in progress, or the remedy for the operator.
-    #[prost(string, tag = "5")]
-    pub action: ::prost::alloc::string::String,
-}
-impl ::prost::Name for HealthCheck {
-    const NAME: &'static str = "HealthCheck";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.HealthCheck".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.HealthCheck".into()
-    }
-}
-/// Request of the `Status` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusRequest {}
-impl ::prost::Name for StatusRequest {
-    const NAME: &'static str = "StatusRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StatusRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StatusRequest".into()
-    }
-}
-/// Health and capacity of the cluster.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClusterStatus {
-    /// The highest severity among `checks`.
-    #[prost(enumeration = "Health", tag = "1")]
-    pub health: i32,
-    /// A short form of each of `problems`, in the same order.
-    #[prost(message, repeated, tag = "2")]
-    pub checks: ::prost::alloc::vec::Vec<HealthCheck>,
-    /// Current problems. Each cause is followed by its consequences.
-    #[prost(message, repeated, tag = "380")]
-    pub problems: ::prost::alloc::vec::Vec<Finding>,
-    /// The voters and the standbys.
-    #[prost(message, repeated, tag = "150")]
-    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
-    /// Whether all data would survive and stay writable after the loss of any one node.
-    #[prost(bool, tag = "3")]
-    pub survives_one_node: bool,
-    /// Cluster id, 16 bytes, big-endian.
-    #[prost(bytes = "vec", tag = "4")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-    /// Cluster name.
-    #[prost(string, tag = "5")]
-    pub name: ::prost::alloc::string::String,
-    /// The Raft group as the leader sees it.
-    #[prost(message, optional, tag = "6")]
-    pub metad: ::core::option::Option<MetadInfo>,
-    /// Number of nodes.
-    #[prost(uint32, tag = "7")]
-    pub nodes: u32,
-    /// Number of nodes that are up.
-    #[prost(uint32, tag = "8")]
-    pub nodes_up: u32,
-    /// Number of drives.
-    #[prost(uint32, tag = "9")]
-    pub drives: u32,
-    /// Number of drives that are up.
-    #[prost(uint32, tag = "10")]
-    pub drives_up: u32,
-    /// Number of volumes.
-    #[prost(uint32, tag = "11")]
-    pub volumes: u32,
-    /// Number of volumes that are not healthy.
-    #[prost(uint32, tag = "12")]
-    pub volumes_unhealthy: u32,
-    /// Raw capacity of the drives in bytes.
-    #[prost(uint64, tag = "13")]
-    pub capacity: u64,
-    /// Allocated space on the drives in bytes.
-    #[prost(uint64, tag = "14")]
-    pub used: u64,
-    /// Sum of the sizes of all volumes in bytes.
-    #[prost(uint64, tag = "15")]
-    pub provisioned: u64,
-    /// An upper bound on the bytes that resyncs have left. It omits those that wait for a drive to return.
-    #[prost(uint64, tag = "16")]
-    pub resync_left: u64,
-    /// Recent resync throughput in bytes per second.
-    #[prost(uint64, tag = "17")]
-    pub resync_rate: u64,
-    /// The setting `rebuild_pace`.
-    #[prost(enumeration = "RebuildPace", tag = "330")]
-    pub rebuild_pace: i32,
-    /// The share of the time in which resyncs copy, in percent.
-    #[prost(uint32, tag = "31")]
-    pub rebuild_share_percent: u32,
-}
-impl ::prost::Name for ClusterStatus {
-    const NAME: &'static str = "ClusterStatus";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ClusterStatus".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ClusterStatus".into()
-    }
-}
-/// The cluster settings.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Settings {
-    /// One entry per setting. docs/reference/configuration.md lists them.
-    #[prost(message, repeated, tag = "1")]
-    pub settings: ::prost::alloc::vec::Vec<Setting>,
-}
-impl ::prost::Name for Settings {
-    const NAME: &'static str = "Settings";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Settings".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Settings".into()
-    }
-}
-/// Request of the `GetConfig` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetConfigRequest {}
-impl ::prost::Name for GetConfigRequest {
-    const NAME: &'static str = "GetConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GetConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GetConfigRequest".into()
-    }
-}
-/// Request of the `SetConfig` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetConfigRequest {
-    /// Name of the setting.
+pub struct Record {
+    /// Its key: at most 512 bytes of printable ASCII.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// New value, such as `20s` or `90`.
+    /// Its value: at most 256 KiB.
     #[prost(string, tag = "2")]
     pub value: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
+    /// The revision at which it was last written. It is never 0.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+impl ::prost::Name for Record {
+    const NAME: &'static str = "Record";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Record".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Record".into()
+    }
+}
+/// Request of the `ListRecords` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRecordsRequest {
+    /// The records whose key starts with this prefix are returned.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// If set, the call waits until the `revision` of its response would differ from this one, for up to three seconds.
+    /// If it still does not, the response has no records.
+    #[prost(uint64, optional, tag = "2")]
+    pub changed_since: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ListRecordsRequest {
+    const NAME: &'static str = "ListRecordsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListRecordsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListRecordsRequest".into()
+    }
+}
+/// Response of the `ListRecords` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Records {
+    /// The records, by key.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<Record>,
+    /// A number that changes whenever a record with this prefix is written or deleted.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The cluster's clock, in Unix milliseconds. It is the leader's, unless that differs from those of the nodes.
+    #[prost(uint64, tag = "3")]
+    pub wall_ms: u64,
+}
+impl ::prost::Name for Records {
+    const NAME: &'static str = "Records";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Records".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Records".into()
+    }
+}
+/// Request of the `CommitRecords` call. All of it takes effect, or nothing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommitRecordsRequest {
+    /// The version that each of these records must have, or 0 if it must not exist. Otherwise the call fails with E2810.
+    #[prost(map = "string, uint64", tag = "1")]
+    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// The records to write.
+    #[prost(map = "string, string", tag = "2")]
+    pub put: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The keys of the records to delete.
+    #[prost(string, repeated, tag = "3")]
+    pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The holds to place, replace or release.
+    #[prost(message, repeated, tag = "4")]
+    pub holds: ::prost::alloc::vec::Vec<HoldChange>,
+    /// If not empty, this text is added to the event log. Only a commit with an event enters the audit log, unless it
+    /// comes from a user or a token.
+    #[prost(string, tag = "5")]
+    pub event: ::prost::alloc::string::String,
+    /// The kind of that event.
+    #[prost(enumeration = "EventKind", tag = "306")]
+    pub event_kind: i32,
+    /// Whether that event is a warning.
+    #[prost(bool, tag = "7")]
+    pub event_is_warning: bool,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "8")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for SetConfigRequest {
-    const NAME: &'static str = "SetConfigRequest";
+impl ::prost::Name for CommitRecordsRequest {
+    const NAME: &'static str = "CommitRecordsRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetConfigRequest".into()
+        "blockd.v1.CommitRecordsRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetConfigRequest".into()
+        "/blockd.v1.CommitRecordsRequest".into()
     }
 }
-/// Request of the `ListEvents` call.
+/// Response of the `CommitRecords` call.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListEventsRequest {
-    /// Return only events with a greater sequence number.
+pub struct RecordsCommitted {
+    /// The version of the records that were written.
     #[prost(uint64, tag = "1")]
-    pub after: u64,
-    /// Maximum number of events to return.
-    #[prost(uint32, tag = "2")]
-    pub limit: u32,
+    pub version: u64,
 }
-impl ::prost::Name for ListEventsRequest {
-    const NAME: &'static str = "ListEventsRequest";
+impl ::prost::Name for RecordsCommitted {
+    const NAME: &'static str = "RecordsCommitted";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListEventsRequest".into()
+        "blockd.v1.RecordsCommitted".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListEventsRequest".into()
+        "/blockd.v1.RecordsCommitted".into()
     }
 }
-/// A range of the event log.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Events {
-    /// The matching events.
-    #[prost(message, repeated, tag = "1")]
-    pub events: ::prost::alloc::vec::Vec<Event>,
-}
-impl ::prost::Name for Events {
-    const NAME: &'static str = "Events";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Events".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Events".into()
-    }
-}
-/// An entry of the cluster's event log.
+/// A change of a volume's hold.
+///
+/// A hold reserves a volume whose contents are absent or belong to a daemon, such as a standby. The volume can then be
+/// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
+/// cannot be cloned, and a snapshot of it must have a purpose among its marks. The hold also lasts through the trash.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Event {
-    /// Sequence number.
+pub struct HoldChange {
+    /// The volume's id. A new hold is refused while the volume is attached or published.
     #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// Time on the leader's wall clock, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub time_ms: u64,
-    /// How much attention it needs.
-    #[prost(enumeration = "Severity", tag = "303")]
-    pub severity: i32,
-    /// Type of the event.
-    #[prost(enumeration = "EventKind", tag = "304")]
+    pub volume: u64,
+    /// Completes the sentence "Volume NAME is ...", and says what to do about it. If empty, the hold is released.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// The secret with which the holder opens the volume. Replacing or releasing it disconnects the previous holder.
+    #[prost(uint64, tag = "3")]
+    pub ticket: u64,
+    /// The kind of the hold.
+    #[prost(enumeration = "HoldKind", tag = "304")]
     pub kind: i32,
-    /// Human-readable description.
-    #[prost(string, tag = "5")]
-    pub text: ::prost::alloc::string::String,
-    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
-    #[prost(string, tag = "130")]
-    pub caller: ::prost::alloc::string::String,
 }
-impl ::prost::Name for Event {
-    const NAME: &'static str = "Event";
+impl ::prost::Name for HoldChange {
+    const NAME: &'static str = "HoldChange";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Event".into()
+        "blockd.v1.HoldChange".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Event".into()
+        "/blockd.v1.HoldChange".into()
     }
 }
-/// Request of the `ListNodes` call.
+/// A volume's hold, without its ticket.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hold {
+    /// The kind of the hold.
+    #[prost(enumeration = "HoldKind", tag = "301")]
+    pub kind: i32,
+    /// See `HoldChange`.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// The number of manual snapshots in the volume's cold copy. Unset if the cluster does not know them.
+    #[prost(uint64, optional, tag = "13")]
+    pub cold_snapshots: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Hold {
+    const NAME: &'static str = "Hold";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Hold".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Hold".into()
+    }
+}
+/// When guests have used a volume. Attaches under a hold, and reads of snapshots, do not count.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeUse {
+    /// When the volume was created, in Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub created_ms: u64,
+    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has.
+    #[prost(uint64, tag = "2")]
+    pub last_used_ms: u64,
+    /// When guests attached, in Unix milliseconds: the latest 32 times, oldest first. Attaches less than a minute after
+    /// the previous one are left out.
+    #[prost(uint64, repeated, tag = "3")]
+    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for VolumeUse {
+    const NAME: &'static str = "VolumeUse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeUse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeUse".into()
+    }
+}
+/// The settings of the nodes' read caches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheSettings {
+    /// The limit on the memory of each node's cache, in bytes. 0 turns it off.
+    #[prost(uint64, tag = "1")]
+    pub max_bytes: u64,
+    /// The limit on its number of entries.
+    #[prost(uint64, tag = "2")]
+    pub max_entries: u64,
+    /// The limit on the age of an entry, in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// Whether entries are compressed with LZ4.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// How many bytes are fetched ahead of a sequential reader.
+    #[prost(uint64, tag = "5")]
+    pub read_ahead_bytes: u64,
+    /// A node empties its cache when this number changes.
+    #[prost(uint64, tag = "6")]
+    pub generation: u64,
+    /// The Redis servers through which the nodes share entries, as `host:port`.
+    #[prost(string, repeated, tag = "7")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The password for those servers. Empty if they need none.
+    #[prost(string, tag = "8")]
+    pub redis_password: ::prost::alloc::string::String,
+    /// The key with which entries in Redis are named, encrypted and authenticated. It has 32 bytes if there are servers.
+    #[prost(bytes = "vec", tag = "9")]
+    pub redis_key: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CacheSettings {
+    const NAME: &'static str = "CacheSettings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheSettings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheSettings".into()
+    }
+}
+/// The state of a read cache. The counters start with the process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListNodesRequest {}
-impl ::prost::Name for ListNodesRequest {
-    const NAME: &'static str = "ListNodesRequest";
+pub struct CacheStats {
+    /// The memory in use, in bytes.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// Number of entries.
+    #[prost(uint64, tag = "2")]
+    pub entries: u64,
+    /// The bytes that were served from memory, or by a fetch that was already in progress.
+    #[prost(uint64, tag = "3")]
+    pub hit_bytes: u64,
+    /// The bytes that were fetched from their origin, including those that were read ahead.
+    #[prost(uint64, tag = "4")]
+    pub fetched_bytes: u64,
+    /// The bytes that Redis has supplied.
+    #[prost(uint64, tag = "5")]
+    pub redis_hit_bytes: u64,
+    /// Number of requests to Redis that failed, or whose response was not authentic.
+    #[prost(uint64, tag = "6")]
+    pub redis_errors: u64,
+    /// Number of entries that were dropped because of a limit.
+    #[prost(uint64, tag = "7")]
+    pub evictions: u64,
+}
+impl ::prost::Name for CacheStats {
+    const NAME: &'static str = "CacheStats";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListNodesRequest".into()
+        "blockd.v1.CacheStats".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListNodesRequest".into()
+        "/blockd.v1.CacheStats".into()
     }
 }
-/// A list of nodes.
+/// Request of the `SubmitWork` call.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Nodes {
-    /// One entry per node.
-    #[prost(message, repeated, tag = "1")]
-    pub nodes: ::prost::alloc::vec::Vec<Node>,
+pub struct SubmitWorkRequest {
+    /// See `CommitRecordsRequest`.
+    #[prost(map = "string, uint64", tag = "1")]
+    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// The records to write.
+    #[prost(map = "string, string", tag = "2")]
+    pub put: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The work, in the stored form of `schema::backups::Work`.
+    #[prost(string, tag = "3")]
+    pub work: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for Nodes {
-    const NAME: &'static str = "Nodes";
+impl ::prost::Name for SubmitWorkRequest {
+    const NAME: &'static str = "SubmitWorkRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Nodes".into()
+        "blockd.v1.SubmitWorkRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Nodes".into()
+        "/blockd.v1.SubmitWorkRequest".into()
     }
 }
-/// A storage node as metad sees it.
+/// Request of the `RewindVolumes` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Node {
-    /// Node id.
-    #[prost(uint32, tag = "1")]
-    pub id: u32,
-    /// Node name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Failure domain that contains the node, such as a rack. Empty if there is none.
-    #[prost(string, tag = "3")]
-    pub zone: ::prost::alloc::string::String,
-    /// Address at which other nodes reach this node for replication, as `host:port`.
+pub struct RewindVolumesRequest {
+    /// Names of the volumes. Several volumes must have been in one rewind group at that time.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The start of the minute, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub minute_ms: u64,
+    /// If true, the call only checks that the volumes have states of one instant in this minute. They may be in use.
+    #[prost(bool, tag = "3")]
+    pub check_only: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RewindVolumesRequest {
+    const NAME: &'static str = "RewindVolumesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RewindVolumesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RewindVolumesRequest".into()
+    }
+}
+/// The past minutes to which a volume can be rewound.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RewindHistory {
+    /// For how long each minute is kept, in milliseconds. 0 if the history is about to be dropped.
+    #[prost(uint64, tag = "1")]
+    pub window_ms: u64,
+    /// The minutes that exist, in the order in which they were recorded.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<MinuteRange>,
+    /// The volumes of its rewind group, including itself. Empty if it has no group.
+    #[prost(string, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The reason why no states are being recorded. Empty if they are.
     #[prost(string, tag = "4")]
-    pub data_address: ::prost::alloc::string::String,
-    /// Whether metad considers the node up.
-    #[prost(bool, tag = "5")]
-    pub up: bool,
-    /// When it went down, in Unix milliseconds. Unset while it is up.
-    #[prost(uint64, optional, tag = "6")]
-    pub down_since_ms: ::core::option::Option<u64>,
-    /// Whether replicas are being moved off the node.
-    #[prost(bool, tag = "7")]
-    pub draining: bool,
-    /// Ids of the node's drives.
-    #[prost(uint64, repeated, packed = "false", tag = "8")]
-    pub drives: ::prost::alloc::vec::Vec<u64>,
-    /// Number of chunk replicas on the node.
-    #[prost(uint64, tag = "9")]
-    pub replicas: u64,
-    /// Number of sessions that run on the node.
-    #[prost(uint32, tag = "10")]
-    pub sessions: u32,
-    /// Capacity in bytes.
-    #[prost(uint64, tag = "11")]
-    pub capacity: u64,
-    /// Allocated space in bytes.
-    #[prost(uint64, tag = "12")]
-    pub used: u64,
-    /// Number of times that the node went down in quick succession.
-    #[prost(uint32, tag = "13")]
-    pub flap_count: u32,
-    /// Set while flap damping treats the node as down although it sends heartbeats. Holds the remaining time in
-    /// milliseconds.
-    #[prost(uint64, optional, tag = "14")]
-    pub held_out_ms: ::core::option::Option<u64>,
-    /// When the node's maintenance began, in Unix milliseconds. Unset if it is not in maintenance.
-    #[prost(uint64, optional, tag = "160")]
-    pub maintenance_since_ms: ::core::option::Option<u64>,
-    /// A summary of `up`, `draining`, `replicas` and flap damping.
-    #[prost(enumeration = "NodeState", tag = "300")]
-    pub state: i32,
-    /// Whether the node is in maintenance.
-    #[prost(bool, tag = "301")]
-    pub maintenance: bool,
+    pub problem: ::prost::alloc::string::String,
+    /// The space that only the history occupies in one copy. `blockctl` takes it from `MeasureVolume`; metad omits it.
+    #[prost(uint64, optional, tag = "5")]
+    pub used: ::core::option::Option<u64>,
 }
-impl ::prost::Name for Node {
-    const NAME: &'static str = "Node";
+impl ::prost::Name for RewindHistory {
+    const NAME: &'static str = "RewindHistory";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Node".into()
+        "blockd.v1.RewindHistory".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Node".into()
+        "/blockd.v1.RewindHistory".into()
     }
 }
-/// Request of the `ShowNode` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowNodeRequest {
-    /// Node name, or node id in the form `n3`.
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
+/// Consecutive minutes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MinuteRange {
+    /// The start of the first minute, in Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub first_ms: u64,
+    /// The start of the last minute, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub last_ms: u64,
 }
-impl ::prost::Name for ShowNodeRequest {
-    const NAME: &'static str = "ShowNodeRequest";
+impl ::prost::Name for MinuteRange {
+    const NAME: &'static str = "MinuteRange";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowNodeRequest".into()
+        "blockd.v1.MinuteRange".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowNodeRequest".into()
+        "/blockd.v1.MinuteRange".into()
     }
 }
-/// Request of the `AddNode` call.
+/// Request of the `CreatePolicy` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddNodeRequest {
-    /// Node name.
+pub struct CreatePolicyRequest {
+    /// Policy name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Failure domain that contains the node, such as a rack. Empty if there is none.
-    #[prost(string, tag = "2")]
-    pub zone: ::prost::alloc::string::String,
-    /// Address at which other nodes reach this node for replication, as `host:port`.
-    #[prost(string, tag = "3")]
-    pub data_address: ::prost::alloc::string::String,
+    /// The schedules. Each is a five-field cron expression, or `hourly`, `daily`, `weekly`, `monthly` or `yearly`. A
+    /// time zone may follow, as in `daily Europe/Berlin`. The default is UTC.
+    #[prost(string, repeated, tag = "2")]
+    pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Runs are spread over this many milliseconds after their scheduled time.
+    #[prost(uint64, tag = "3")]
+    pub jitter_ms: u64,
+    /// Which snapshots the policy retains.
+    #[prost(message, optional, tag = "4")]
+    pub retention: ::core::option::Option<Retention>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "5")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for AddNodeRequest {
-    const NAME: &'static str = "AddNodeRequest";
+impl ::prost::Name for CreatePolicyRequest {
+    const NAME: &'static str = "CreatePolicyRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddNodeRequest".into()
+        "blockd.v1.CreatePolicyRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddNodeRequest".into()
+        "/blockd.v1.CreatePolicyRequest".into()
     }
 }
-/// Request of the `DrainNode` call.
+/// Request of the `ListPolicies` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DrainNodeRequest {
-    /// Node name, or node id in the form `n3`.
+pub struct ListPoliciesRequest {
+    /// Name of the policy to return. If empty, all policies are returned.
     #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    /// True to drain the node, false to return it to service.
-    #[prost(bool, tag = "2")]
-    pub drain: bool,
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListPoliciesRequest {
+    const NAME: &'static str = "ListPoliciesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListPoliciesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListPoliciesRequest".into()
+    }
+}
+/// A list of snapshot policies.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Policies {
+    /// One entry per policy.
+    #[prost(message, repeated, tag = "1")]
+    pub policies: ::prost::alloc::vec::Vec<Policy>,
+}
+impl ::prost::Name for Policies {
+    const NAME: &'static str = "Policies";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Policies".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Policies".into()
+    }
+}
+/// A snapshot policy.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Policy {
+    /// Policy name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in `CreatePolicyRequest`.
+    #[prost(string, repeated, tag = "2")]
+    pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in `CreatePolicyRequest`.
+    #[prost(uint64, tag = "3")]
+    pub jitter_ms: u64,
+    /// Which snapshots the policy retains.
+    #[prost(message, optional, tag = "4")]
+    pub retention: ::core::option::Option<Retention>,
+    /// Number of snapshots per volume that the policy retains in the long run.
+    #[prost(uint64, tag = "5")]
+    pub max_snapshots: u64,
+    /// Creation time, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub created_ms: u64,
+    /// The volumes to which the policy is attached.
+    #[prost(message, repeated, tag = "7")]
+    pub volumes: ::prost::alloc::vec::Vec<PolicyVolume>,
+}
+impl ::prost::Name for Policy {
+    const NAME: &'static str = "Policy";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Policy".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Policy".into()
+    }
+}
+/// State of a policy on one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicyVolume {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Scheduled time of the last run, in Unix milliseconds. Unset before the first run.
+    #[prost(uint64, optional, tag = "2")]
+    pub last_run_ms: ::core::option::Option<u64>,
+    /// Time of the next run, in Unix milliseconds. It is in the past if the run is late.
+    #[prost(uint64, tag = "3")]
+    pub next_run_ms: u64,
+    /// Whether the next run is overdue.
+    #[prost(bool, tag = "4")]
+    pub late: bool,
+    /// Why the run is overdue.
+    #[prost(string, tag = "5")]
+    pub late_reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PolicyVolume {
+    const NAME: &'static str = "PolicyVolume";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PolicyVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PolicyVolume".into()
+    }
+}
+/// Request of the `DeletePolicy` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeletePolicyRequest {
+    /// Policy name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
+    #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for DrainNodeRequest {
-    const NAME: &'static str = "DrainNodeRequest";
+impl ::prost::Name for DeletePolicyRequest {
+    const NAME: &'static str = "DeletePolicyRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DrainNodeRequest".into()
+        "blockd.v1.DeletePolicyRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DrainNodeRequest".into()
+        "/blockd.v1.DeletePolicyRequest".into()
     }
 }
-/// Response of the `DrainNode` and `DrainDrive` calls.
+/// Request of the `AttachPolicy` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DrainResponse {
-    /// The job that moves the replicas. Unset if the node or drive was returned to service.
+pub struct AttachPolicyRequest {
+    /// Policy name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Volume name.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// True to detach the policy, false to attach it.
+    #[prost(bool, tag = "3")]
+    pub detach: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AttachPolicyRequest {
+    const NAME: &'static str = "AttachPolicyRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AttachPolicyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AttachPolicyRequest".into()
+    }
+}
+/// Request of the `SetQuota` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetQuotaRequest {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Maximum number of snapshots. If unset, the quota is removed.
+    #[prost(uint32, optional, tag = "2")]
+    pub snapshots: ::core::option::Option<u32>,
+    /// If true, snapshots that policies create do not count against the quota.
+    #[prost(bool, tag = "3")]
+    pub manual_only: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetQuotaRequest {
+    const NAME: &'static str = "SetQuotaRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetQuotaRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetQuotaRequest".into()
+    }
+}
+/// The full name of a snapshot, written `VOLUME@SNAPSHOT`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotName {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Snapshot name, unique within the volume.
+    #[prost(string, tag = "2")]
+    pub snapshot: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SnapshotName {
+    const NAME: &'static str = "SnapshotName";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SnapshotName".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SnapshotName".into()
+    }
+}
+/// A read-only, point-in-time state of a volume.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Snapshot {
+    /// The names of its volume and of itself.
     #[prost(message, optional, tag = "1")]
-    pub job: ::core::option::Option<Job>,
+    pub name: ::core::option::Option<SnapshotName>,
+    /// Globally unique id, 16 bytes. It also identifies the snapshot across clusters.
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// Id of the branch that holds the snapshot.
+    #[prost(uint64, tag = "3")]
+    pub branch: u64,
+    /// Generation that the snapshot sealed.
+    #[prost(uint32, tag = "4")]
+    pub generation: u32,
+    /// Size of the volume in bytes when the snapshot was taken.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    /// True once the snapshot is readable, false while it is being created.
+    #[prost(bool, tag = "6")]
+    pub sealed: bool,
+    /// Creation time, in Unix milliseconds.
+    #[prost(uint64, tag = "7")]
+    pub created_ms: u64,
+    /// Id that snapshots sealed at the same instant share, or 0 if the snapshot is not part of a group.
+    #[prost(uint64, tag = "8")]
+    pub group: u64,
+    /// User-defined labels.
+    #[prost(btree_map = "string, string", tag = "9")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The snapshot cannot be deleted before this time, in Unix milliseconds. It is 0 if the snapshot is not
+    /// protected.
+    #[prost(uint64, tag = "10")]
+    pub protect_until_ms: u64,
+    /// Names of the clones that depend on it.
+    #[prost(string, repeated, tag = "11")]
+    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of drives that have not confirmed the volume's latest retention list.
+    #[prost(uint32, tag = "12")]
+    pub unconfirmed: u32,
+    /// Whether its volume is in the cold tier or on its way, and must be recalled before the snapshot can be used.
+    #[prost(bool, tag = "23")]
+    pub cold: bool,
+    /// Whether it is known to contain blocks of which no in-sync replica has an intact copy.
+    #[prost(bool, tag = "24")]
+    pub damaged: bool,
+    /// Name of the policy that created the snapshot. Empty if it was created manually.
+    #[prost(string, tag = "40")]
+    pub policy: ::prost::alloc::string::String,
+    /// `VOLUME@SNAPSHOT`, which is also the name of its NBD export.
+    #[prost(string, tag = "300")]
+    pub full_name: ::prost::alloc::string::String,
+    /// The notes of the backup daemons, if there are any.
+    #[prost(message, optional, tag = "41")]
+    pub marks: ::core::option::Option<Marks>,
 }
-impl ::prost::Name for DrainResponse {
-    const NAME: &'static str = "DrainResponse";
+impl ::prost::Name for Snapshot {
+    const NAME: &'static str = "Snapshot";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DrainResponse".into()
+        "blockd.v1.Snapshot".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DrainResponse".into()
+        "/blockd.v1.Snapshot".into()
     }
 }
-/// Request of the `Balance` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BalanceRequest {
+/// A list of snapshots.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Snapshots {
+    /// One entry per snapshot.
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
+}
+impl ::prost::Name for Snapshots {
+    const NAME: &'static str = "Snapshots";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Snapshots".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Snapshots".into()
+    }
+}
+/// Request of the `CreateSnapshots` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotsRequest {
+    /// The snapshots to create.
+    #[prost(message, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<SnapshotName>,
+    /// Labels for all new snapshots.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Protects the snapshots from deletion until this time, in Unix milliseconds. Use 0 for no protection.
+    #[prost(uint64, tag = "3")]
+    pub protect_until_ms: u64,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "1")]
+    #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// One 16-byte id per name, so that imported snapshots keep their ids. If empty, new ids are generated.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// For the backup daemons: the marks of the new snapshots.
+    #[prost(message, optional, tag = "6")]
+    pub marks: ::core::option::Option<Marks>,
 }
-impl ::prost::Name for BalanceRequest {
-    const NAME: &'static str = "BalanceRequest";
+impl ::prost::Name for CreateSnapshotsRequest {
+    const NAME: &'static str = "CreateSnapshotsRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BalanceRequest".into()
+        "blockd.v1.CreateSnapshotsRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BalanceRequest".into()
+        "/blockd.v1.CreateSnapshotsRequest".into()
     }
 }
-/// Request of the `RenameNode` call.
+/// Request of the `ListSnapshots` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenameNodeRequest {
-    /// Node name, or node id in the form `n3`.
+pub struct ListSnapshotsRequest {
+    /// Volume name. If empty, the snapshots of all volumes are returned.
     #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    /// The new name. No other node or witness may have it.
+    pub volume: ::prost::alloc::string::String,
+    /// Whether to include the manual snapshots that are in the cold tier with their volume. Only their names, ids, sizes
+    /// and creation times are known.
+    #[prost(bool, tag = "12")]
+    pub include_cold: bool,
+}
+impl ::prost::Name for ListSnapshotsRequest {
+    const NAME: &'static str = "ListSnapshotsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListSnapshotsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListSnapshotsRequest".into()
+    }
+}
+/// Request of the `ShowSnapshot` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowSnapshotRequest {
+    /// The snapshot.
+    #[prost(message, optional, tag = "1")]
+    pub name: ::core::option::Option<SnapshotName>,
+}
+impl ::prost::Name for ShowSnapshotRequest {
+    const NAME: &'static str = "ShowSnapshotRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowSnapshotRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowSnapshotRequest".into()
+    }
+}
+/// Request of the `RenameSnapshot` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenameSnapshotRequest {
+    /// The snapshot.
+    #[prost(message, optional, tag = "1")]
+    pub name: ::core::option::Option<SnapshotName>,
+    /// New snapshot name.
     #[prost(string, tag = "2")]
     pub to: ::prost::alloc::string::String,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "3")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for RenameNodeRequest {
-    const NAME: &'static str = "RenameNodeRequest";
+impl ::prost::Name for RenameSnapshotRequest {
+    const NAME: &'static str = "RenameSnapshotRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RenameNodeRequest".into()
+        "blockd.v1.RenameSnapshotRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RenameNodeRequest".into()
+        "/blockd.v1.RenameSnapshotRequest".into()
     }
 }
-/// Request of the `ReadmitNode` call.
+/// Request of the `DeleteSnapshot` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadmitNodeRequest {
-    /// Node name, or node id in the form `n3`.
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
+pub struct DeleteSnapshotRequest {
+    /// The snapshot.
+    #[prost(message, optional, tag = "1")]
+    pub name: ::core::option::Option<SnapshotName>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for ReadmitNodeRequest {
-    const NAME: &'static str = "ReadmitNodeRequest";
+impl ::prost::Name for DeleteSnapshotRequest {
+    const NAME: &'static str = "DeleteSnapshotRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ReadmitNodeRequest".into()
+        "blockd.v1.DeleteSnapshotRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ReadmitNodeRequest".into()
+        "/blockd.v1.DeleteSnapshotRequest".into()
     }
 }
-/// Request of the `RevokeNode` call.
+/// Request of the `ProtectSnapshot` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RevokeNodeRequest {
-    /// Node name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RevokeNodeRequest {
-    const NAME: &'static str = "RevokeNodeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RevokeNodeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RevokeNodeRequest".into()
-    }
-}
-/// Request of the `ListVersions` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListVersionsRequest {}
-impl ::prost::Name for ListVersionsRequest {
-    const NAME: &'static str = "ListVersionsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListVersionsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListVersionsRequest".into()
-    }
-}
-/// The cluster's feature level, and the daemons that determine it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Versions {
-    /// The feature level in force.
-    #[prost(uint32, tag = "1")]
-    pub level: u32,
-    /// Whether the setting `hold_level` is on.
-    #[prost(bool, tag = "2")]
-    pub hold: bool,
-    /// The highest level that all daemons with a known release support.
-    #[prost(uint32, tag = "3")]
-    pub supported: u32,
-    /// All metads, and all nodes that have ever registered.
-    #[prost(message, repeated, tag = "4")]
-    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
-}
-impl ::prost::Name for Versions {
-    const NAME: &'static str = "Versions";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Versions".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Versions".into()
-    }
-}
-/// The release of one daemon.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DaemonVersion {
-    /// Its program.
-    #[prost(enumeration = "DaemonKind", tag = "301")]
-    pub kind: i32,
-    /// Node name or metad id.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether the daemon is running and reachable.
-    #[prost(bool, tag = "3")]
-    pub up: bool,
-    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
-    #[prost(string, tag = "4")]
-    pub version: ::prost::alloc::string::String,
-    /// The lowest feature level that the daemon supports.
-    #[prost(uint32, tag = "5")]
-    pub level_min: u32,
-    /// The highest feature level that the daemon supports.
-    #[prost(uint32, tag = "6")]
-    pub level_max: u32,
-}
-impl ::prost::Name for DaemonVersion {
-    const NAME: &'static str = "DaemonVersion";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DaemonVersion".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DaemonVersion".into()
-    }
-}
-/// Request of the `SetMaintenance` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetMaintenanceRequest {
-    /// Node name, or node id in the form `n3`.
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    /// True starts the maintenance, and false ends it.
-    #[prost(bool, tag = "2")]
-    pub on: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetMaintenanceRequest {
-    const NAME: &'static str = "SetMaintenanceRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetMaintenanceRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetMaintenanceRequest".into()
-    }
-}
-/// Request of the `RemoveNode` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveNodeRequest {
-    /// Node name, or node id in the form `n3`.
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RemoveNodeRequest {
-    const NAME: &'static str = "RemoveNodeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RemoveNodeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RemoveNodeRequest".into()
-    }
-}
-/// Request of the `CheckStop` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CheckStopRequest {
-    /// Node name, or node id in the form `n3`.
-    #[prost(string, tag = "1")]
-    pub node: ::prost::alloc::string::String,
-}
-impl ::prost::Name for CheckStopRequest {
-    const NAME: &'static str = "CheckStopRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CheckStopRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CheckStopRequest".into()
-    }
-}
-/// The consequences of stopping a node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StopCheck {
-    /// Node id.
-    #[prost(uint32, tag = "1")]
-    pub node: u32,
-    /// Node name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether the node is up.
-    #[prost(bool, tag = "3")]
-    pub up: bool,
-    /// True if `losses` and `metads` are both empty.
-    #[prost(bool, tag = "4")]
-    pub ok: bool,
-    /// The volumes that would be affected.
-    #[prost(message, repeated, tag = "5")]
-    pub losses: ::prost::alloc::vec::Vec<StopLoss>,
-    /// Names of the volumes whose guests are attached on the node.
-    #[prost(string, repeated, tag = "6")]
-    pub guests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Ids of the metads on the same machine without which the Raft group would lose its quorum. Machines are
-    /// identified by their names and addresses.
-    #[prost(uint64, repeated, tag = "7")]
-    pub metads: ::prost::alloc::vec::Vec<u64>,
-    /// Names of the volumes that would continue on a single copy. They do not affect `ok`.
-    #[prost(string, repeated, tag = "70")]
-    pub single_copy: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for StopCheck {
-    const NAME: &'static str = "StopCheck";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StopCheck".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StopCheck".into()
-    }
-}
-/// How stopping a node would affect one volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StopLoss {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Number of affected chunks.
-    #[prost(uint32, tag = "2")]
-    pub chunks: u32,
-    /// Human-readable description of the impact.
-    #[prost(string, tag = "3")]
-    pub impact: ::prost::alloc::string::String,
-    /// The kind of impact.
-    #[prost(enumeration = "ImpactKind", tag = "4")]
-    pub kind: i32,
-}
-impl ::prost::Name for StopLoss {
-    const NAME: &'static str = "StopLoss";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StopLoss".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StopLoss".into()
-    }
-}
-/// Request of the `AddDrive` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddDriveToNodeRequest {
-    /// Node id.
-    #[prost(uint32, tag = "1")]
-    pub node: u32,
-    /// Drive id.
+pub struct ProtectSnapshotRequest {
+    /// The snapshot.
+    #[prost(message, optional, tag = "1")]
+    pub name: ::core::option::Option<SnapshotName>,
+    /// End of the protection, in Unix milliseconds. Use 0 to remove the protection.
     #[prost(uint64, tag = "2")]
-    pub drive: u64,
-    /// Capacity in bytes.
-    #[prost(uint64, tag = "3")]
-    pub capacity: u64,
-    /// Path of the block device or file on its node.
-    #[prost(string, tag = "4")]
-    pub path: ::prost::alloc::string::String,
-}
-impl ::prost::Name for AddDriveToNodeRequest {
-    const NAME: &'static str = "AddDriveToNodeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddDriveToNodeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddDriveToNodeRequest".into()
-    }
-}
-/// A named set of drives.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Pool {
-    /// Name of the pool.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Ids of its drives.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
-    pub drives: ::prost::alloc::vec::Vec<u64>,
-    /// The known media types of those drives.
-    #[prost(enumeration = "Media", repeated, tag = "303")]
-    pub media: ::prost::alloc::vec::Vec<i32>,
-    /// Number of its volumes, excluding the trash.
-    #[prost(uint32, tag = "4")]
-    pub volumes: u32,
-    /// Its capacity, without a forecast.
-    #[prost(message, optional, tag = "5")]
-    pub capacity: ::core::option::Option<CapacitySummary>,
-}
-impl ::prost::Name for Pool {
-    const NAME: &'static str = "Pool";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Pool".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Pool".into()
-    }
-}
-/// A list of pools.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Pools {
-    /// One entry per pool, beginning with `default`.
-    #[prost(message, repeated, tag = "1")]
-    pub pools: ::prost::alloc::vec::Vec<Pool>,
-}
-impl ::prost::Name for Pools {
-    const NAME: &'static str = "Pools";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Pools".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Pools".into()
-    }
-}
-/// Request of the `ListDrives` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListDrivesRequest {}
-impl ::prost::Name for ListDrivesRequest {
-    const NAME: &'static str = "ListDrivesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListDrivesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListDrivesRequest".into()
-    }
-}
-/// A list of drives.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Drives {
-    /// One entry per drive.
-    #[prost(message, repeated, tag = "1")]
-    pub drives: ::prost::alloc::vec::Vec<Drive>,
-}
-impl ::prost::Name for Drives {
-    const NAME: &'static str = "Drives";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Drives".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Drives".into()
-    }
-}
-/// Request of the `ShowDrive` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowDriveRequest {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-}
-impl ::prost::Name for ShowDriveRequest {
-    const NAME: &'static str = "ShowDriveRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowDriveRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowDriveRequest".into()
-    }
-}
-/// A drive as metad sees it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Drive {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Id of the node that has the drive.
-    #[prost(uint32, tag = "2")]
-    pub node: u32,
-    /// Name of that node.
+    pub until_ms: u64,
+    /// Required to shorten a protection that is in force. The text is logged as the reason.
     #[prost(string, tag = "3")]
-    pub node_name: ::prost::alloc::string::String,
-    /// Path of the block device or file on its node.
-    #[prost(string, tag = "4")]
-    pub path: ::prost::alloc::string::String,
-    /// Its state. A drive with several slices has the most serious state of any of them.
-    #[prost(enumeration = "DriveState", tag = "305")]
-    pub state: i32,
-    /// When it went down, in Unix milliseconds. Unset while it is up.
-    #[prost(uint64, optional, tag = "6")]
-    pub down_since_ms: ::core::option::Option<u64>,
-    /// Capacity in bytes.
-    #[prost(uint64, tag = "7")]
-    pub capacity: u64,
-    /// Allocated space in bytes.
-    #[prost(uint64, tag = "8")]
-    pub used: u64,
-    /// Bytes that were added to the device and that the drive does not use until `GrowDrive` is called.
-    #[prost(uint64, tag = "90")]
-    pub grown_by: u64,
-    /// Number of chunk replicas on the drive.
-    #[prost(uint64, tag = "9")]
-    pub replicas: u64,
-    /// Number of volumes with a replica on the drive.
-    #[prost(uint32, tag = "10")]
-    pub volumes: u32,
-    /// Number of bad blocks that have not been repaired yet.
-    #[prost(uint64, tag = "30")]
-    pub bad_blocks: u64,
-    /// Progress of the current scrub pass in percent, if known.
-    #[prost(uint32, optional, tag = "31")]
-    pub scrub_percent: ::core::option::Option<u32>,
-    /// Name of the drive's pool.
-    #[prost(string, tag = "185")]
-    pub pool: ::prost::alloc::string::String,
-    /// The media type, if it is known.
-    #[prost(enumeration = "Media", tag = "486")]
-    pub media: i32,
-    /// The slices, if the drive has several. The other fields describe them together.
-    #[prost(message, repeated, tag = "230")]
-    pub slices: ::prost::alloc::vec::Vec<DriveSlice>,
-    /// The disk that held the drive at its latest mount. It stays known after the disk or its host has failed.
-    #[prost(message, optional, tag = "240")]
-    pub hardware: ::core::option::Option<DriveHardware>,
-    /// The median time that the drive takes to make a small write durable, in microseconds. Unset until it has had
-    /// enough writes since its mount.
-    #[prost(uint32, optional, tag = "246")]
-    pub flush_micros: ::core::option::Option<u32>,
-    /// Whether its flushes are so much slower than others in its pool that volumes with `latency=low` avoid it.
-    #[prost(bool, tag = "247")]
-    pub slow_flushes: bool,
-}
-impl ::prost::Name for Drive {
-    const NAME: &'static str = "Drive";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Drive".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Drive".into()
-    }
-}
-/// A part of a drive that has its own journal, and that one shard serves.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DriveSlice {
-    /// Id of the slice. The first slice has the id of the drive.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Its state.
-    #[prost(enumeration = "DriveState", tag = "302")]
-    pub state: i32,
-    /// Capacity in bytes.
-    #[prost(uint64, tag = "3")]
-    pub capacity: u64,
-    /// Allocated space in bytes.
-    #[prost(uint64, tag = "4")]
-    pub used: u64,
-    /// Number of chunk replicas on the slice.
-    #[prost(uint64, tag = "5")]
-    pub replicas: u64,
-}
-impl ::prost::Name for DriveSlice {
-    const NAME: &'static str = "DriveSlice";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DriveSlice".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DriveSlice".into()
-    }
-}
-/// Request of the `DrainDrive` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DrainDriveRequest {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// True to drain the drive, false to return it to service.
-    #[prost(bool, tag = "2")]
-    pub drain: bool,
+    pub force: ::prost::alloc::string::String,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
+    #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for DrainDriveRequest {
-    const NAME: &'static str = "DrainDriveRequest";
+impl ::prost::Name for ProtectSnapshotRequest {
+    const NAME: &'static str = "ProtectSnapshotRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DrainDriveRequest".into()
+        "blockd.v1.ProtectSnapshotRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DrainDriveRequest".into()
+        "/blockd.v1.ProtectSnapshotRequest".into()
     }
 }
-/// Request of the `RemoveDrive` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveDriveRequest {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
+/// Request of the `LabelSnapshot` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LabelSnapshotRequest {
+    /// The snapshot.
+    #[prost(message, optional, tag = "1")]
+    pub name: ::core::option::Option<SnapshotName>,
+    /// Labels to add or replace.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub set: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Keys of the labels to remove.
+    #[prost(string, repeated, tag = "3")]
+    pub remove: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
+    #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For the backup daemons: the marks to set.
+    #[prost(message, optional, tag = "5")]
+    pub marks: ::core::option::Option<Marks>,
+    /// For the backup daemons: the marks to remove. Their values do not matter.
+    #[prost(message, optional, tag = "6")]
+    pub unmark: ::core::option::Option<Marks>,
 }
-impl ::prost::Name for RemoveDriveRequest {
-    const NAME: &'static str = "RemoveDriveRequest";
+impl ::prost::Name for LabelSnapshotRequest {
+    const NAME: &'static str = "LabelSnapshotRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RemoveDriveRequest".into()
+        "blockd.v1.LabelSnapshotRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RemoveDriveRequest".into()
+        "/blockd.v1.LabelSnapshotRequest".into()
     }
 }
 /// The session of a volume, that is, its only writer.
@@ -8863,81 +7236,6 @@ impl ::prost::Name for CloneVolumeRequest {
         "/blockd.v1.CloneVolumeRequest".into()
     }
 }
-/// Request of the `RewindVolumes` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RewindVolumesRequest {
-    /// Names of the volumes. Several volumes must have been in one rewind group at that time.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The start of the minute, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub minute_ms: u64,
-    /// If true, the call only checks that the volumes have states of one instant in this minute. They may be in use.
-    #[prost(bool, tag = "3")]
-    pub check_only: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RewindVolumesRequest {
-    const NAME: &'static str = "RewindVolumesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RewindVolumesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RewindVolumesRequest".into()
-    }
-}
-/// The past minutes to which a volume can be rewound.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RewindHistory {
-    /// For how long each minute is kept, in milliseconds. 0 if the history is about to be dropped.
-    #[prost(uint64, tag = "1")]
-    pub window_ms: u64,
-    /// The minutes that exist, in the order in which they were recorded.
-    #[prost(message, repeated, tag = "2")]
-    pub ranges: ::prost::alloc::vec::Vec<MinuteRange>,
-    /// The volumes of its rewind group, including itself. Empty if it has no group.
-    #[prost(string, repeated, tag = "3")]
-    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The reason why no states are being recorded. Empty if they are.
-    #[prost(string, tag = "4")]
-    pub problem: ::prost::alloc::string::String,
-    /// The space that only the history occupies in one copy. `blockctl` takes it from `MeasureVolume`; metad omits it.
-    #[prost(uint64, optional, tag = "5")]
-    pub used: ::core::option::Option<u64>,
-}
-impl ::prost::Name for RewindHistory {
-    const NAME: &'static str = "RewindHistory";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RewindHistory".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RewindHistory".into()
-    }
-}
-/// Consecutive minutes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MinuteRange {
-    /// The start of the first minute, in Unix milliseconds.
-    #[prost(uint64, tag = "1")]
-    pub first_ms: u64,
-    /// The start of the last minute, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub last_ms: u64,
-}
-impl ::prost::Name for MinuteRange {
-    const NAME: &'static str = "MinuteRange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MinuteRange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MinuteRange".into()
-    }
-}
 /// Request of the `RollbackVolume` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RollbackVolumeRequest {
@@ -9018,23 +7316,6 @@ impl ::prost::Name for WaitVolumeRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.WaitVolumeRequest".into()
-    }
-}
-/// Tells whether the condition that a call checks is met.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConditionResponse {
-    /// True if the condition is met.
-    #[prost(bool, tag = "1")]
-    pub reached: bool,
-}
-impl ::prost::Name for ConditionResponse {
-    const NAME: &'static str = "ConditionResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConditionResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConditionResponse".into()
     }
 }
 /// Request of the `ResizeVolume` call.
@@ -9213,275 +7494,6 @@ impl ::prost::Name for DeleteVolumeRequest {
         "/blockd.v1.DeleteVolumeRequest".into()
     }
 }
-/// Request of the `CreatePolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreatePolicyRequest {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The schedules. Each is a five-field cron expression, or `hourly`, `daily`, `weekly`, `monthly` or `yearly`. A
-    /// time zone may follow, as in `daily Europe/Berlin`. The default is UTC.
-    #[prost(string, repeated, tag = "2")]
-    pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Runs are spread over this many milliseconds after their scheduled time.
-    #[prost(uint64, tag = "3")]
-    pub jitter_ms: u64,
-    /// Which snapshots the policy retains.
-    #[prost(message, optional, tag = "4")]
-    pub retention: ::core::option::Option<Retention>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CreatePolicyRequest {
-    const NAME: &'static str = "CreatePolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CreatePolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CreatePolicyRequest".into()
-    }
-}
-/// Request of the `ListPolicies` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListPoliciesRequest {
-    /// Name of the policy to return. If empty, all policies are returned.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ListPoliciesRequest {
-    const NAME: &'static str = "ListPoliciesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListPoliciesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListPoliciesRequest".into()
-    }
-}
-/// A list of snapshot policies.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Policies {
-    /// One entry per policy.
-    #[prost(message, repeated, tag = "1")]
-    pub policies: ::prost::alloc::vec::Vec<Policy>,
-}
-impl ::prost::Name for Policies {
-    const NAME: &'static str = "Policies";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Policies".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Policies".into()
-    }
-}
-/// A snapshot policy.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Policy {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// As in `CreatePolicyRequest`.
-    #[prost(string, repeated, tag = "2")]
-    pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// As in `CreatePolicyRequest`.
-    #[prost(uint64, tag = "3")]
-    pub jitter_ms: u64,
-    /// Which snapshots the policy retains.
-    #[prost(message, optional, tag = "4")]
-    pub retention: ::core::option::Option<Retention>,
-    /// Number of snapshots per volume that the policy retains in the long run.
-    #[prost(uint64, tag = "5")]
-    pub max_snapshots: u64,
-    /// Creation time, in Unix milliseconds.
-    #[prost(uint64, tag = "6")]
-    pub created_ms: u64,
-    /// The volumes to which the policy is attached.
-    #[prost(message, repeated, tag = "7")]
-    pub volumes: ::prost::alloc::vec::Vec<PolicyVolume>,
-}
-impl ::prost::Name for Policy {
-    const NAME: &'static str = "Policy";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Policy".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Policy".into()
-    }
-}
-/// State of a policy on one volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PolicyVolume {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Scheduled time of the last run, in Unix milliseconds. Unset before the first run.
-    #[prost(uint64, optional, tag = "2")]
-    pub last_run_ms: ::core::option::Option<u64>,
-    /// Time of the next run, in Unix milliseconds. It is in the past if the run is late.
-    #[prost(uint64, tag = "3")]
-    pub next_run_ms: u64,
-    /// Whether the next run is overdue.
-    #[prost(bool, tag = "4")]
-    pub late: bool,
-    /// Why the run is overdue.
-    #[prost(string, tag = "5")]
-    pub late_reason: ::prost::alloc::string::String,
-}
-impl ::prost::Name for PolicyVolume {
-    const NAME: &'static str = "PolicyVolume";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PolicyVolume".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PolicyVolume".into()
-    }
-}
-/// Request of the `DeletePolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeletePolicyRequest {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeletePolicyRequest {
-    const NAME: &'static str = "DeletePolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeletePolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeletePolicyRequest".into()
-    }
-}
-/// Request of the `AttachPolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AttachPolicyRequest {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Volume name.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-    /// True to detach the policy, false to attach it.
-    #[prost(bool, tag = "3")]
-    pub detach: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AttachPolicyRequest {
-    const NAME: &'static str = "AttachPolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AttachPolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AttachPolicyRequest".into()
-    }
-}
-/// A user's permission to open a volume and its snapshots with NBD over TCP.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Grant {
-    /// User name.
-    #[prost(string, tag = "1")]
-    pub user: ::prost::alloc::string::String,
-    /// Whether the user may only read.
-    #[prost(bool, tag = "2")]
-    pub read_only: bool,
-}
-impl ::prost::Name for Grant {
-    const NAME: &'static str = "Grant";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Grant".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Grant".into()
-    }
-}
-/// Request of the `GrantVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GrantVolumeRequest {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// User name.
-    #[prost(string, tag = "2")]
-    pub user: ::prost::alloc::string::String,
-    /// Whether the user may only read.
-    #[prost(bool, tag = "3")]
-    pub read_only: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for GrantVolumeRequest {
-    const NAME: &'static str = "GrantVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GrantVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GrantVolumeRequest".into()
-    }
-}
-/// Request of the `RevokeVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RevokeVolumeRequest {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// User name.
-    #[prost(string, tag = "2")]
-    pub user: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RevokeVolumeRequest {
-    const NAME: &'static str = "RevokeVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RevokeVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RevokeVolumeRequest".into()
-    }
-}
-/// Request of the `SetQuota` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetQuotaRequest {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Maximum number of snapshots. If unset, the quota is removed.
-    #[prost(uint32, optional, tag = "2")]
-    pub snapshots: ::core::option::Option<u32>,
-    /// If true, snapshots that policies create do not count against the quota.
-    #[prost(bool, tag = "3")]
-    pub manual_only: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetQuotaRequest {
-    const NAME: &'static str = "SetQuotaRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetQuotaRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetQuotaRequest".into()
-    }
-}
 /// Response of the `DeleteVolume` call.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeDeleted {
@@ -9498,333 +7510,6 @@ impl ::prost::Name for VolumeDeleted {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.VolumeDeleted".into()
-    }
-}
-/// Request of the `ListOrphans` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListOrphansRequest {}
-impl ::prost::Name for ListOrphansRequest {
-    const NAME: &'static str = "ListOrphansRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListOrphansRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListOrphansRequest".into()
-    }
-}
-/// Response of the `ListOrphans` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OrphanList {
-    /// Orphaned replicas, by drive.
-    #[prost(message, repeated, tag = "1")]
-    pub drives: ::prost::alloc::vec::Vec<Orphans>,
-    /// Volumes that a recovery found and that are neither adopted nor discarded yet.
-    #[prost(message, repeated, tag = "2")]
-    pub found: ::prost::alloc::vec::Vec<FoundVolume>,
-}
-impl ::prost::Name for OrphanList {
-    const NAME: &'static str = "OrphanList";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.OrphanList".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.OrphanList".into()
-    }
-}
-/// A volume that drives reported to a restored metad, and that the restored metadata does not contain.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FoundVolume {
-    /// Branch id, which identifies the volume in `AdoptVolume` and `DiscardFound`.
-    #[prost(uint64, tag = "1")]
-    pub branch: u64,
-    /// Volume name as stored on the drives.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Volume size in bytes.
-    #[prost(uint64, tag = "3")]
-    pub size: u64,
-    /// Branch id of the parent, or 0 if the volume is not a clone.
-    #[prost(uint64, tag = "4")]
-    pub parent: u64,
-    /// Number of replicas found.
-    #[prost(uint64, tag = "5")]
-    pub replicas: u64,
-    /// Why the volume cannot be adopted. Empty if it can.
-    #[prost(string, tag = "6")]
-    pub blocked_reason: ::prost::alloc::string::String,
-}
-impl ::prost::Name for FoundVolume {
-    const NAME: &'static str = "FoundVolume";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.FoundVolume".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.FoundVolume".into()
-    }
-}
-/// Request of the `Backup` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupRequest {
-    /// Allows a metad that is not the leader to respond. Its state may be out of date.
-    #[prost(bool, tag = "1")]
-    pub allow_stale: bool,
-}
-impl ::prost::Name for BackupRequest {
-    const NAME: &'static str = "BackupRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupRequest".into()
-    }
-}
-/// First message of a backup stream.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupHead {
-    /// Cluster id, 16 bytes, big-endian.
-    #[prost(bytes = "vec", tag = "1")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-    /// Cluster name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// When the backup was taken, in Unix milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub taken_ms: u64,
-    /// Index of the last command applied when the backup started.
-    #[prost(uint64, tag = "4")]
-    pub applied: u64,
-}
-impl ::prost::Name for BackupHead {
-    const NAME: &'static str = "BackupHead";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupHead".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupHead".into()
-    }
-}
-/// Last message of a backup stream.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupTail {
-    /// Total length of all chunks in bytes.
-    #[prost(uint64, tag = "1")]
-    pub length: u64,
-    /// CRC-32C of all chunks, concatenated.
-    #[prost(uint32, tag = "2")]
-    pub crc32c: u32,
-}
-impl ::prost::Name for BackupTail {
-    const NAME: &'static str = "BackupTail";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupTail".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupTail".into()
-    }
-}
-/// One message of a backup stream. The stream consists of a head, the chunks, and a tail. `Restore` takes the
-/// stream without its head.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupPart {
-    /// Content of this stream message.
-    #[prost(oneof = "backup_part::Part", tags = "1, 2, 3")]
-    pub part: ::core::option::Option<backup_part::Part>,
-}
-/// Nested message and enum types in `BackupPart`.
-pub mod backup_part {
-    /// Content of this stream message.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Part {
-        /// The first message.
-        #[prost(message, tag = "1")]
-        Head(super::BackupHead),
-        /// The next bytes of the backup.
-        #[prost(bytes, tag = "2")]
-        Chunk(::prost::alloc::vec::Vec<u8>),
-        /// The last message.
-        #[prost(message, tag = "3")]
-        Tail(super::BackupTail),
-    }
-}
-impl ::prost::Name for BackupPart {
-    const NAME: &'static str = "BackupPart";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPart".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPart".into()
-    }
-}
-/// Request of the `RecoverFromDrives` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecoverRequest {
-    /// Id of the cluster to which the drives belong, 16 bytes, big-endian.
-    #[prost(bytes = "vec", tag = "1")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-    /// Name for the recovered cluster.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Name of this host in the cluster. If empty, the short host name is used.
-    #[prost(string, tag = "130")]
-    pub host_name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for RecoverRequest {
-    const NAME: &'static str = "RecoverRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecoverRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecoverRequest".into()
-    }
-}
-/// The cluster that was restored or recovered.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RestoreResponse {
-    /// Cluster id, 16 bytes, big-endian.
-    #[prost(bytes = "vec", tag = "1")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-    /// Cluster name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Number of volumes in the restored metadata.
-    #[prost(uint64, tag = "4")]
-    pub volumes: u64,
-}
-impl ::prost::Name for RestoreResponse {
-    const NAME: &'static str = "RestoreResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RestoreResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RestoreResponse".into()
-    }
-}
-/// Request of the `AdoptVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AdoptVolumeRequest {
-    /// Branch id of the found volume.
-    #[prost(uint64, tag = "1")]
-    pub branch: u64,
-    /// Name for the volume. If empty, it keeps the name stored on the drives.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AdoptVolumeRequest {
-    const NAME: &'static str = "AdoptVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AdoptVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AdoptVolumeRequest".into()
-    }
-}
-/// Request of the `DiscardFound` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DiscardFoundRequest {
-    /// Branch id of the found volume.
-    #[prost(uint64, tag = "1")]
-    pub branch: u64,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DiscardFoundRequest {
-    const NAME: &'static str = "DiscardFoundRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DiscardFoundRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DiscardFoundRequest".into()
-    }
-}
-/// Request of the `GrowDrive` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GrowDriveRequest {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// If not empty, the added space is used even if it holds a file system or other known data. The text is logged as
-    /// the reason.
-    #[prost(string, tag = "2")]
-    pub force: ::prost::alloc::string::String,
-}
-impl ::prost::Name for GrowDriveRequest {
-    const NAME: &'static str = "GrowDriveRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GrowDriveRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GrowDriveRequest".into()
-    }
-}
-/// Request of the `LoseDrive` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LoseDriveRequest {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for LoseDriveRequest {
-    const NAME: &'static str = "LoseDriveRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LoseDriveRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LoseDriveRequest".into()
-    }
-}
-/// The replicas on one drive that no volume needs.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Orphans {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// Node id.
-    #[prost(uint32, tag = "2")]
-    pub node: u32,
-    /// Name of that node.
-    #[prost(string, tag = "3")]
-    pub node_name: ::prost::alloc::string::String,
-    /// The state of the drive.
-    #[prost(enumeration = "DriveState", tag = "304")]
-    pub state: i32,
-    /// When it went down, in Unix milliseconds. Unset while it is up.
-    #[prost(uint64, optional, tag = "5")]
-    pub down_since_ms: ::core::option::Option<u64>,
-    /// Number of replicas whose erasure the node has not confirmed yet.
-    #[prost(uint64, tag = "6")]
-    pub to_erase: u64,
-    /// Number of replicas that this cluster never placed. They are left untouched.
-    #[prost(uint32, tag = "7")]
-    pub unknown: u32,
-}
-impl ::prost::Name for Orphans {
-    const NAME: &'static str = "Orphans";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Orphans".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Orphans".into()
     }
 }
 /// Request of the `ListTrash` call.
@@ -9937,231 +7622,6 @@ impl ::prost::Name for PurgeVolumeRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.PurgeVolumeRequest".into()
-    }
-}
-/// Request of the `AcceptLoss` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AcceptLossRequest {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Reason, which is logged.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AcceptLossRequest {
-    const NAME: &'static str = "AcceptLossRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AcceptLossRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AcceptLossRequest".into()
-    }
-}
-/// Request of the `PlanAcceptStale` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PlanAcceptStaleRequest {
-    /// Volume name. A volume in the trash can also be given by its id, as in `@v12`.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for PlanAcceptStaleRequest {
-    const NAME: &'static str = "PlanAcceptStaleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PlanAcceptStaleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PlanAcceptStaleRequest".into()
-    }
-}
-/// The stale replicas that would replace a volume's lost ones, and the consequences.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StalePlan {
-    /// Identifies the choice of replicas.
-    #[prost(fixed64, tag = "1")]
-    pub fingerprint: u64,
-    /// The chunks without an in-sync replica.
-    #[prost(message, repeated, tag = "2")]
-    pub ranges: ::prost::alloc::vec::Vec<StaleRange>,
-    /// Snapshots that may lack data afterwards, including those of clones, as `volume@snapshot`.
-    #[prost(string, repeated, tag = "3")]
-    pub snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Volumes whose contents may change, including clones. Their guests are fenced.
-    #[prost(string, repeated, tag = "4")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Other volumes from which this one inherits data, and which need the call too.
-    #[prost(string, repeated, tag = "5")]
-    pub parents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for StalePlan {
-    const NAME: &'static str = "StalePlan";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StalePlan".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StalePlan".into()
-    }
-}
-/// Consecutive chunks of one branch that are affected in the same way.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StaleRange {
-    /// Volume name, qualified if a rollback has replaced the branch.
-    #[prost(string, tag = "1")]
-    pub branch: ::prost::alloc::string::String,
-    /// Index of the first chunk.
-    #[prost(uint32, tag = "2")]
-    pub first: u32,
-    /// Number of chunks.
-    #[prost(uint32, tag = "3")]
-    pub chunks: u32,
-    /// Size of one chunk in bytes.
-    #[prost(uint64, tag = "4")]
-    pub chunk_bytes: u64,
-    /// Id of the drive whose replicas are accepted.
-    #[prost(fixed64, tag = "5")]
-    pub drive: u64,
-    /// Name of that drive's node.
-    #[prost(string, tag = "6")]
-    pub node_name: ::prost::alloc::string::String,
-    /// Since when the replicas have missed writes, in Unix milliseconds. Unset if a metadata restore lost the time.
-    #[prost(uint64, optional, tag = "7")]
-    pub stale_since_ms: ::core::option::Option<u64>,
-    /// Name of the oldest snapshot of the branch that the replicas may lack.
-    #[prost(string, optional, tag = "8")]
-    pub first_incomplete_snapshot: ::core::option::Option<
-        ::prost::alloc::string::String,
-    >,
-    /// The clone was flattened after the replicas became stale, so data from its parent may read as zeroes.
-    #[prost(bool, tag = "9")]
-    pub missed_flatten: bool,
-    /// Names of the nodes whose replicas are given up.
-    #[prost(string, repeated, tag = "10")]
-    pub lost_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for StaleRange {
-    const NAME: &'static str = "StaleRange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StaleRange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StaleRange".into()
-    }
-}
-/// Request of the `AcceptStale` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AcceptStaleRequest {
-    /// Volume name, as in `PlanAcceptStaleRequest`.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Fingerprint of the confirmed plan. The call fails if the plan has changed.
-    #[prost(fixed64, tag = "2")]
-    pub fingerprint: u64,
-    /// Reason, which is logged.
-    #[prost(string, tag = "3")]
-    pub reason: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AcceptStaleRequest {
-    const NAME: &'static str = "AcceptStaleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AcceptStaleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AcceptStaleRequest".into()
-    }
-}
-/// Request of the `VerifyVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VerifyVolumeRequest {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. Repeating the call with the same id returns the progress.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether to resync the replicas that differ from the newest one.
-    #[prost(bool, tag = "40")]
-    pub repair: bool,
-}
-impl ::prost::Name for VerifyVolumeRequest {
-    const NAME: &'static str = "VerifyVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VerifyVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VerifyVolumeRequest".into()
-    }
-}
-/// Progress and result of a verification.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Verification {
-    /// Whether a session has begun the verification. If false, the other fields are unset.
-    #[prost(bool, tag = "1")]
-    pub started: bool,
-    /// Whether the verification has ended.
-    #[prost(bool, tag = "2")]
-    pub finished: bool,
-    /// Bytes verified so far.
-    #[prost(uint64, tag = "3")]
-    pub checked_bytes: u64,
-    /// Bytes to verify in total.
-    #[prost(uint64, tag = "4")]
-    pub total_bytes: u64,
-    /// The drives on which faults were found so far.
-    #[prost(message, repeated, tag = "5")]
-    pub faulty: ::prost::alloc::vec::Vec<FaultyDrive>,
-    /// Why the verification ended early. Empty if it did not.
-    #[prost(string, tag = "6")]
-    pub error: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Verification {
-    const NAME: &'static str = "Verification";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Verification".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Verification".into()
-    }
-}
-/// The faults that a verification found in the replicas on one drive.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FaultyDrive {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// Name of the drive's node.
-    #[prost(string, tag = "2")]
-    pub node_name: ::prost::alloc::string::String,
-    /// Number of extents that match their checksums but differ from the newest replica.
-    #[prost(uint64, tag = "3")]
-    pub differing_extents: u64,
-    /// Number of extents with bad blocks.
-    #[prost(uint64, tag = "4")]
-    pub corrupt_extents: u64,
-    /// Offset of the first fault in the volume, in bytes.
-    #[prost(uint64, tag = "5")]
-    pub first_offset: u64,
-}
-impl ::prost::Name for FaultyDrive {
-    const NAME: &'static str = "FaultyDrive";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.FaultyDrive".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.FaultyDrive".into()
     }
 }
 /// Request of the `MeasureVolume` call.
@@ -10298,434 +7758,6 @@ impl ::prost::Name for SnapshotSpace {
         "/blockd.v1.SnapshotSpace".into()
     }
 }
-/// The full name of a snapshot, written `VOLUME@SNAPSHOT`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotName {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Snapshot name, unique within the volume.
-    #[prost(string, tag = "2")]
-    pub snapshot: ::prost::alloc::string::String,
-}
-impl ::prost::Name for SnapshotName {
-    const NAME: &'static str = "SnapshotName";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SnapshotName".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SnapshotName".into()
-    }
-}
-/// A read-only, point-in-time state of a volume.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Snapshot {
-    /// The names of its volume and of itself.
-    #[prost(message, optional, tag = "1")]
-    pub name: ::core::option::Option<SnapshotName>,
-    /// Globally unique id, 16 bytes. It also identifies the snapshot across clusters.
-    #[prost(bytes = "vec", tag = "2")]
-    pub id: ::prost::alloc::vec::Vec<u8>,
-    /// Id of the branch that holds the snapshot.
-    #[prost(uint64, tag = "3")]
-    pub branch: u64,
-    /// Generation that the snapshot sealed.
-    #[prost(uint32, tag = "4")]
-    pub generation: u32,
-    /// Size of the volume in bytes when the snapshot was taken.
-    #[prost(uint64, tag = "5")]
-    pub size: u64,
-    /// True once the snapshot is readable, false while it is being created.
-    #[prost(bool, tag = "6")]
-    pub sealed: bool,
-    /// Creation time, in Unix milliseconds.
-    #[prost(uint64, tag = "7")]
-    pub created_ms: u64,
-    /// Id that snapshots sealed at the same instant share, or 0 if the snapshot is not part of a group.
-    #[prost(uint64, tag = "8")]
-    pub group: u64,
-    /// User-defined labels.
-    #[prost(btree_map = "string, string", tag = "9")]
-    pub labels: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The snapshot cannot be deleted before this time, in Unix milliseconds. It is 0 if the snapshot is not
-    /// protected.
-    #[prost(uint64, tag = "10")]
-    pub protect_until_ms: u64,
-    /// Names of the clones that depend on it.
-    #[prost(string, repeated, tag = "11")]
-    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Number of drives that have not confirmed the volume's latest retention list.
-    #[prost(uint32, tag = "12")]
-    pub unconfirmed: u32,
-    /// Whether its volume is in the cold tier or on its way, and must be recalled before the snapshot can be used.
-    #[prost(bool, tag = "23")]
-    pub cold: bool,
-    /// Whether it is known to contain blocks of which no in-sync replica has an intact copy.
-    #[prost(bool, tag = "24")]
-    pub damaged: bool,
-    /// Name of the policy that created the snapshot. Empty if it was created manually.
-    #[prost(string, tag = "40")]
-    pub policy: ::prost::alloc::string::String,
-    /// `VOLUME@SNAPSHOT`, which is also the name of its NBD export.
-    #[prost(string, tag = "300")]
-    pub full_name: ::prost::alloc::string::String,
-    /// The notes of the backup daemons, if there are any.
-    #[prost(message, optional, tag = "41")]
-    pub marks: ::core::option::Option<Marks>,
-}
-impl ::prost::Name for Snapshot {
-    const NAME: &'static str = "Snapshot";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Snapshot".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Snapshot".into()
-    }
-}
-/// A list of snapshots.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Snapshots {
-    /// One entry per snapshot.
-    #[prost(message, repeated, tag = "1")]
-    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
-}
-impl ::prost::Name for Snapshots {
-    const NAME: &'static str = "Snapshots";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Snapshots".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Snapshots".into()
-    }
-}
-/// Request of the `CreateSnapshots` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CreateSnapshotsRequest {
-    /// The snapshots to create.
-    #[prost(message, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<SnapshotName>,
-    /// Labels for all new snapshots.
-    #[prost(btree_map = "string, string", tag = "2")]
-    pub labels: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// Protects the snapshots from deletion until this time, in Unix milliseconds. Use 0 for no protection.
-    #[prost(uint64, tag = "3")]
-    pub protect_until_ms: u64,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// One 16-byte id per name, so that imported snapshots keep their ids. If empty, new ids are generated.
-    #[prost(bytes = "vec", repeated, tag = "5")]
-    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// For the backup daemons: the marks of the new snapshots.
-    #[prost(message, optional, tag = "6")]
-    pub marks: ::core::option::Option<Marks>,
-}
-impl ::prost::Name for CreateSnapshotsRequest {
-    const NAME: &'static str = "CreateSnapshotsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CreateSnapshotsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CreateSnapshotsRequest".into()
-    }
-}
-/// Request of the `ListSnapshots` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListSnapshotsRequest {
-    /// Volume name. If empty, the snapshots of all volumes are returned.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Whether to include the manual snapshots that are in the cold tier with their volume. Only their names, ids, sizes
-    /// and creation times are known.
-    #[prost(bool, tag = "12")]
-    pub include_cold: bool,
-}
-impl ::prost::Name for ListSnapshotsRequest {
-    const NAME: &'static str = "ListSnapshotsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListSnapshotsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListSnapshotsRequest".into()
-    }
-}
-/// Request of the `ShowSnapshot` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowSnapshotRequest {
-    /// The snapshot.
-    #[prost(message, optional, tag = "1")]
-    pub name: ::core::option::Option<SnapshotName>,
-}
-impl ::prost::Name for ShowSnapshotRequest {
-    const NAME: &'static str = "ShowSnapshotRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowSnapshotRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowSnapshotRequest".into()
-    }
-}
-/// Request of the `RenameSnapshot` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenameSnapshotRequest {
-    /// The snapshot.
-    #[prost(message, optional, tag = "1")]
-    pub name: ::core::option::Option<SnapshotName>,
-    /// New snapshot name.
-    #[prost(string, tag = "2")]
-    pub to: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RenameSnapshotRequest {
-    const NAME: &'static str = "RenameSnapshotRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RenameSnapshotRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RenameSnapshotRequest".into()
-    }
-}
-/// Request of the `DeleteSnapshot` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteSnapshotRequest {
-    /// The snapshot.
-    #[prost(message, optional, tag = "1")]
-    pub name: ::core::option::Option<SnapshotName>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeleteSnapshotRequest {
-    const NAME: &'static str = "DeleteSnapshotRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeleteSnapshotRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeleteSnapshotRequest".into()
-    }
-}
-/// Request of the `ProtectSnapshot` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProtectSnapshotRequest {
-    /// The snapshot.
-    #[prost(message, optional, tag = "1")]
-    pub name: ::core::option::Option<SnapshotName>,
-    /// End of the protection, in Unix milliseconds. Use 0 to remove the protection.
-    #[prost(uint64, tag = "2")]
-    pub until_ms: u64,
-    /// Required to shorten a protection that is in force. The text is logged as the reason.
-    #[prost(string, tag = "3")]
-    pub force: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for ProtectSnapshotRequest {
-    const NAME: &'static str = "ProtectSnapshotRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ProtectSnapshotRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ProtectSnapshotRequest".into()
-    }
-}
-/// Request of the `LabelSnapshot` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LabelSnapshotRequest {
-    /// The snapshot.
-    #[prost(message, optional, tag = "1")]
-    pub name: ::core::option::Option<SnapshotName>,
-    /// Labels to add or replace.
-    #[prost(btree_map = "string, string", tag = "2")]
-    pub set: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// Keys of the labels to remove.
-    #[prost(string, repeated, tag = "3")]
-    pub remove: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// For the backup daemons: the marks to set.
-    #[prost(message, optional, tag = "5")]
-    pub marks: ::core::option::Option<Marks>,
-    /// For the backup daemons: the marks to remove. Their values do not matter.
-    #[prost(message, optional, tag = "6")]
-    pub unmark: ::core::option::Option<Marks>,
-}
-impl ::prost::Name for LabelSnapshotRequest {
-    const NAME: &'static str = "LabelSnapshotRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LabelSnapshotRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LabelSnapshotRequest".into()
-    }
-}
-/// Request of the `PlanProcedure` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PlanProcedureRequest {
-    /// `reboot`, `shutdown` or `fire-drill`.
-    #[prost(enumeration = "JobKind", tag = "1")]
-    pub kind: i32,
-    /// The node to reboot. Empty for the other kinds.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-}
-impl ::prost::Name for PlanProcedureRequest {
-    const NAME: &'static str = "PlanProcedureRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PlanProcedureRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PlanProcedureRequest".into()
-    }
-}
-/// The effects of a procedure, for the administrator to confirm.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProcedurePlan {
-    /// The names of the nodes that would stop, in order.
-    #[prost(string, repeated, tag = "1")]
-    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Sentences that say what would happen, what guests would notice, and which nodes would be skipped.
-    #[prost(string, repeated, tag = "2")]
-    pub effects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ProcedurePlan {
-    const NAME: &'static str = "ProcedurePlan";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ProcedurePlan".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ProcedurePlan".into()
-    }
-}
-/// Request of the `StartProcedure` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StartProcedureRequest {
-    /// As in `PlanProcedureRequest`.
-    #[prost(enumeration = "JobKind", tag = "1")]
-    pub kind: i32,
-    /// As in `PlanProcedureRequest`.
-    #[prost(string, tag = "2")]
-    pub node: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original job.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for StartProcedureRequest {
-    const NAME: &'static str = "StartProcedureRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StartProcedureRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StartProcedureRequest".into()
-    }
-}
-/// A long-running background operation.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Job {
-    /// Job id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Its work.
-    #[prost(enumeration = "JobKind", tag = "302")]
-    pub kind: i32,
-    /// The object that the job works on, such as `volume web` or `node pve3`.
-    #[prost(string, tag = "3")]
-    pub target: ::prost::alloc::string::String,
-    /// Whether it has ended, and how.
-    #[prost(enumeration = "JobState", tag = "304")]
-    pub state: i32,
-    /// Start time, in Unix milliseconds.
-    #[prost(uint64, tag = "5")]
-    pub started_ms: u64,
-    /// End time, in Unix milliseconds, or 0 while the job is running.
-    #[prost(uint64, tag = "6")]
-    pub ended_ms: u64,
-    /// Bytes processed so far.
-    #[prost(uint64, tag = "7")]
-    pub done: u64,
-    /// Bytes to process in total. Both counts are 0 while no session works on the job.
-    #[prost(uint64, tag = "8")]
-    pub total: u64,
-    /// Why the job is stalled or has failed. Empty otherwise.
-    #[prost(string, tag = "9")]
-    pub problem: ::prost::alloc::string::String,
-    /// Estimated remaining time, based on the throughput of the last minute.
-    #[prost(uint64, optional, tag = "10")]
-    pub seconds_left: ::core::option::Option<u64>,
-    /// For a drain, the number of replicas that still have to move.
-    #[prost(uint64, tag = "11")]
-    pub replicas_left: u64,
-    /// The node whose backup daemon has claimed the job most recently, if any.
-    #[prost(string, tag = "12")]
-    pub node: ::prost::alloc::string::String,
-    /// How often a backup daemon has claimed it.
-    #[prost(uint32, tag = "13")]
-    pub attempts: u32,
-    /// Whether it was asked to stop. It ends when a backup daemon has cleaned up.
-    #[prost(bool, tag = "14")]
-    pub cancel_requested: bool,
-    /// Its current step, or once it is done, its result. Only backup daemons and procedures report these.
-    #[prost(string, tag = "15")]
-    pub message: ::prost::alloc::string::String,
-    /// The result of a backup daemon or a procedure for programs. Its form depends on the kind. Lists omit it.
-    #[prost(string, tag = "16")]
-    pub result: ::prost::alloc::string::String,
-    /// The error of a backup daemon's latest attempt, or of a procedure.
-    #[prost(message, optional, tag = "17")]
-    pub failure: ::core::option::Option<ErrorDetail>,
-}
-impl ::prost::Name for Job {
-    const NAME: &'static str = "Job";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Job".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Job".into()
-    }
-}
-/// A list of jobs.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Jobs {
-    /// One entry per job.
-    #[prost(message, repeated, tag = "1")]
-    pub jobs: ::prost::alloc::vec::Vec<Job>,
-}
-impl ::prost::Name for Jobs {
-    const NAME: &'static str = "Jobs";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Jobs".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Jobs".into()
-    }
-}
 /// Request of the `FlattenVolume` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FlattenVolumeRequest {
@@ -10744,848 +7776,6 @@ impl ::prost::Name for FlattenVolumeRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.FlattenVolumeRequest".into()
-    }
-}
-/// Request of the `ListJobs` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListJobsRequest {}
-impl ::prost::Name for ListJobsRequest {
-    const NAME: &'static str = "ListJobsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListJobsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListJobsRequest".into()
-    }
-}
-/// Request of the `ShowJob` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowJobRequest {
-    /// Job id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-}
-impl ::prost::Name for ShowJobRequest {
-    const NAME: &'static str = "ShowJobRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowJobRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowJobRequest".into()
-    }
-}
-/// Request of the `CancelJob` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CancelJobRequest {
-    /// Job id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CancelJobRequest {
-    const NAME: &'static str = "CancelJobRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CancelJobRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CancelJobRequest".into()
-    }
-}
-/// Request of the `Sample` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SampleRequest {}
-impl ::prost::Name for SampleRequest {
-    const NAME: &'static str = "SampleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SampleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SampleRequest".into()
-    }
-}
-/// The state of the cluster and its current I/O.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClusterSample {
-    /// When the sample was taken, in Unix milliseconds on the leader's clock.
-    #[prost(uint64, tag = "1")]
-    pub time_ms: u64,
-    /// Health and totals.
-    #[prost(message, optional, tag = "2")]
-    pub status: ::core::option::Option<ClusterStatus>,
-    /// Raw and usable capacity.
-    #[prost(message, optional, tag = "3")]
-    pub capacity: ::core::option::Option<CapacitySummary>,
-    /// The requests of all guests.
-    #[prost(message, optional, tag = "4")]
-    pub io: ::core::option::Option<IoRates>,
-    /// All nodes, by id.
-    #[prost(message, repeated, tag = "5")]
-    pub nodes: ::prost::alloc::vec::Vec<NodeSample>,
-    /// All drives.
-    #[prost(message, repeated, tag = "6")]
-    pub drives: ::prost::alloc::vec::Vec<DriveSample>,
-    /// The volumes and snapshots that have requests, by name. Idle ones are omitted.
-    #[prost(message, repeated, tag = "7")]
-    pub volumes: ::prost::alloc::vec::Vec<VolumeSample>,
-    /// The running jobs and the most recently finished ones.
-    #[prost(message, repeated, tag = "8")]
-    pub jobs: ::prost::alloc::vec::Vec<Job>,
-    /// The sequence number of the latest event.
-    #[prost(uint64, tag = "9")]
-    pub last_event: u64,
-    /// All metads, by id.
-    #[prost(message, repeated, tag = "10")]
-    pub metads: ::prost::alloc::vec::Vec<MetadSample>,
-    /// When a snapshot last failed, in Unix milliseconds. Unset if the event log has no such failure.
-    #[prost(uint64, optional, tag = "11")]
-    pub snapshot_failed_ms: ::core::option::Option<u64>,
-    /// The pools. Empty if the cluster has only the default pool.
-    #[prost(message, repeated, tag = "185")]
-    pub pools: ::prost::alloc::vec::Vec<Pool>,
-    /// The records from which the metrics of backups, standbys and tiers are computed.
-    #[prost(message, repeated, tag = "200")]
-    pub records: ::prost::alloc::vec::Vec<Record>,
-}
-impl ::prost::Name for ClusterSample {
-    const NAME: &'static str = "ClusterSample";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ClusterSample".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ClusterSample".into()
-    }
-}
-/// Raw and usable capacity. All amounts are in bytes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CapacitySummary {
-    /// Capacity of all drives.
-    #[prost(uint64, tag = "1")]
-    pub raw: u64,
-    /// Allocated space on all drives, counting every copy.
-    #[prost(uint64, tag = "2")]
-    pub raw_used: u64,
-    /// The number of copies that `usable_free` assumes: 3, or the number of failure domains if there are fewer.
-    #[prost(uint32, tag = "3")]
-    pub copies: u32,
-    /// `stored` plus `usable_free`.
-    #[prost(uint64, tag = "4")]
-    pub usable: u64,
-    /// The data in volumes, snapshots and the trash, counting one copy.
-    #[prost(uint64, tag = "5")]
-    pub stored: u64,
-    /// The data that can still be written before drives reach `full_percent`. Drives that are down or draining do
-    /// not count.
-    #[prost(uint64, tag = "6")]
-    pub usable_free: u64,
-    /// The sum of the sizes of the volumes, without those in the trash.
-    #[prost(uint64, tag = "7")]
-    pub provisioned: u64,
-    /// `usable_free` after the most important node is lost and its replicas are rebuilt. It is negative if they do
-    /// not fit, and unset if too few failure domains would remain for a rebuild.
-    #[prost(sint64, optional, tag = "8")]
-    pub free_after_node_loss: ::core::option::Option<i64>,
-    /// The node that `free_after_node_loss` assumes to be lost.
-    #[prost(string, tag = "9")]
-    pub critical_node: ::prost::alloc::string::String,
-    /// The growth of `stored` in bytes per day, over the last two weeks at most. Unset with less than an hour of
-    /// history.
-    #[prost(double, optional, tag = "10")]
-    pub growth_per_day: ::core::option::Option<f64>,
-    /// The time until `usable_free` reaches zero at that rate. Unset if the data is not growing.
-    #[prost(double, optional, tag = "11")]
-    pub days_until_full: ::core::option::Option<f64>,
-    /// The data that guests can write beyond `usable_free`, because the trash gives way to them.
-    #[prost(uint64, tag = "12")]
-    pub reclaimable: u64,
-}
-impl ::prost::Name for CapacitySummary {
-    const NAME: &'static str = "CapacitySummary";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CapacitySummary".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CapacitySummary".into()
-    }
-}
-/// Rates and latencies of I/O. A latency is 0 if there was no such operation.
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
-pub struct IoRates {
-    /// Reads per second.
-    #[prost(double, tag = "1")]
-    pub read_iops: f64,
-    /// Writes per second.
-    #[prost(double, tag = "2")]
-    pub write_iops: f64,
-    /// Flushes per second.
-    #[prost(double, tag = "3")]
-    pub flush_iops: f64,
-    /// Bytes read per second.
-    #[prost(double, tag = "4")]
-    pub read_bytes_per_second: f64,
-    /// Bytes written per second.
-    #[prost(double, tag = "5")]
-    pub write_bytes_per_second: f64,
-    /// Mean latency of reads, in seconds.
-    #[prost(double, tag = "6")]
-    pub read_latency_seconds: f64,
-    /// Mean latency of writes, in seconds.
-    #[prost(double, tag = "7")]
-    pub write_latency_seconds: f64,
-    /// Mean latency of flushes, in seconds.
-    #[prost(double, tag = "8")]
-    pub flush_latency_seconds: f64,
-    /// The 99th percentile of the latency of all operations, in seconds, estimated from a histogram.
-    #[prost(double, tag = "9")]
-    pub p99_latency_seconds: f64,
-    /// Failed operations per second.
-    #[prost(double, tag = "10")]
-    pub errors_per_second: f64,
-}
-impl ::prost::Name for IoRates {
-    const NAME: &'static str = "IoRates";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.IoRates".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.IoRates".into()
-    }
-}
-/// A node and its measurements.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeSample {
-    /// The node.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<Node>,
-    /// Whether the node has reported in the last few seconds. If not, only `metrics_address` may be set below.
-    #[prost(bool, tag = "2")]
-    pub reporting: bool,
-    /// The requests of the guests on this node.
-    #[prost(message, optional, tag = "3")]
-    pub io: ::core::option::Option<IoRates>,
-    /// The connections to the other nodes.
-    #[prost(message, repeated, tag = "4")]
-    pub links: ::prost::alloc::vec::Vec<LinkActivity>,
-    /// How far the node's clock is ahead of the leader's, in milliseconds.
-    #[prost(sint64, tag = "5")]
-    pub clock_offset_ms: i64,
-    /// As in `NodeReport`.
-    #[prost(uint64, tag = "6")]
-    pub certificate_expires_ms: u64,
-    /// As in `NodeReport`.
-    #[prost(string, tag = "7")]
-    pub metrics_address: ::prost::alloc::string::String,
-    /// As in `NodeReport`.
-    #[prost(double, tag = "8")]
-    pub cpu_cores: f64,
-    /// As in `NodeReport`.
-    #[prost(uint64, tag = "9")]
-    pub memory_bytes: u64,
-    /// The state of its read cache.
-    #[prost(message, optional, tag = "200")]
-    pub cache: ::core::option::Option<CacheStats>,
-    /// As in `NodeReport`.
-    #[prost(message, repeated, tag = "210")]
-    pub shards: ::prost::alloc::vec::Vec<ShardActivity>,
-    /// As in `NodeReport`.
-    #[prost(uint32, tag = "211")]
-    pub shards_after_restart: u32,
-}
-impl ::prost::Name for NodeSample {
-    const NAME: &'static str = "NodeSample";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.NodeSample".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.NodeSample".into()
-    }
-}
-/// A drive and its measurements. The measurements are unset while its node does not report them.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DriveSample {
-    /// The drive.
-    #[prost(message, optional, tag = "1")]
-    pub drive: ::core::option::Option<Drive>,
-    /// The operations of the last two seconds.
-    #[prost(message, optional, tag = "2")]
-    pub io: ::core::option::Option<IoRates>,
-    /// The operations of about the last minute.
-    #[prost(message, optional, tag = "3")]
-    pub recent: ::core::option::Option<IoRates>,
-    /// The device's own health data.
-    #[prost(message, optional, tag = "4")]
-    pub health: ::core::option::Option<DeviceHealth>,
-}
-impl ::prost::Name for DriveSample {
-    const NAME: &'static str = "DriveSample";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DriveSample".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DriveSample".into()
-    }
-}
-/// The current I/O of a volume, summed over the nodes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeSample {
-    /// Name of the volume, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Names of the nodes on which the requests were made.
-    #[prost(string, repeated, tag = "2")]
-    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The requests of the last two seconds.
-    #[prost(message, optional, tag = "3")]
-    pub io: ::core::option::Option<IoRates>,
-    /// Number of requests in flight.
-    #[prost(uint32, tag = "4")]
-    pub in_flight: u32,
-    /// Age of the oldest request in flight, in milliseconds.
-    #[prost(uint64, tag = "5")]
-    pub oldest_request_ms: u64,
-}
-impl ::prost::Name for VolumeSample {
-    const NAME: &'static str = "VolumeSample";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeSample".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeSample".into()
-    }
-}
-/// A metad as the leader sees it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetadSample {
-    /// The metad.
-    #[prost(message, optional, tag = "1")]
-    pub metad: ::core::option::Option<EnrolledMetad>,
-    /// Whether it has contacted the leader in the last 15 seconds.
-    #[prost(bool, tag = "2")]
-    pub up: bool,
-    /// As in `MetadInfo`. Empty if the leader has not learned it.
-    #[prost(string, tag = "3")]
-    pub dashboard: ::prost::alloc::string::String,
-    /// When its certificate expires, in Unix milliseconds, or 0 if the leader has not learned it.
-    #[prost(uint64, tag = "4")]
-    pub certificate_expires_ms: u64,
-}
-impl ::prost::Name for MetadSample {
-    const NAME: &'static str = "MetadSample";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadSample".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadSample".into()
-    }
-}
-/// Request of the `CreateApiToken` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateApiTokenRequest {
-    /// Token name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// `admin`, `operator` or `viewer`, optionally with a project, as in `operator:lab`. `read-only` means `viewer`.
-    #[prost(string, tag = "2")]
-    pub role: ::prost::alloc::string::String,
-    /// The SHA-256 digest of the secret, which the client has generated.
-    #[prost(bytes = "vec", tag = "3")]
-    pub hash: ::prost::alloc::vec::Vec<u8>,
-    /// How long the token is valid, in milliseconds. If unset, it does not expire.
-    #[prost(uint64, optional, tag = "4")]
-    pub ttl_ms: ::core::option::Option<u64>,
-    /// If true, an existing token of this name is revoked and replaced.
-    #[prost(bool, tag = "5")]
-    pub replace: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// The user with whom the token ends, and whose role it cannot exceed. If empty, the token belongs to no user.
-    #[prost(string, tag = "7")]
-    pub user: ::prost::alloc::string::String,
-}
-impl ::prost::Name for CreateApiTokenRequest {
-    const NAME: &'static str = "CreateApiTokenRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CreateApiTokenRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CreateApiTokenRequest".into()
-    }
-}
-/// Request of the `ListApiTokens` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListApiTokensRequest {}
-impl ::prost::Name for ListApiTokensRequest {
-    const NAME: &'static str = "ListApiTokensRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListApiTokensRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListApiTokensRequest".into()
-    }
-}
-/// A list of API tokens.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ApiTokens {
-    /// The tokens by name, including expired ones.
-    #[prost(message, repeated, tag = "1")]
-    pub tokens: ::prost::alloc::vec::Vec<ApiToken>,
-}
-impl ::prost::Name for ApiTokens {
-    const NAME: &'static str = "ApiTokens";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ApiTokens".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ApiTokens".into()
-    }
-}
-/// Request of the `RevokeApiToken` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RevokeApiTokenRequest {
-    /// Token name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RevokeApiTokenRequest {
-    const NAME: &'static str = "RevokeApiTokenRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RevokeApiTokenRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RevokeApiTokenRequest".into()
-    }
-}
-/// The report of `blockctl doctor`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Diagnosis {
-    /// Whether there are no findings.
-    #[prost(bool, tag = "1")]
-    pub ok: bool,
-    /// The root cause of the worst problem, which is also the first finding.
-    #[prost(message, optional, tag = "2")]
-    pub verdict: ::core::option::Option<Finding>,
-    /// The result for each area.
-    #[prost(message, repeated, tag = "3")]
-    pub checks: ::prost::alloc::vec::Vec<AreaCheck>,
-    /// The problems, with causes before their symptoms.
-    #[prost(message, repeated, tag = "4")]
-    pub findings: ::prost::alloc::vec::Vec<Finding>,
-    /// The problems that do not concern the volume of the request.
-    #[prost(message, repeated, tag = "5")]
-    pub elsewhere: ::prost::alloc::vec::Vec<Finding>,
-    /// One sentence for each check that could not be made.
-    #[prost(string, repeated, tag = "6")]
-    pub not_checked: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The path of the volume, if the request names one.
-    #[prost(message, optional, tag = "7")]
-    pub volume: ::core::option::Option<VolumePath>,
-}
-impl ::prost::Name for Diagnosis {
-    const NAME: &'static str = "Diagnosis";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Diagnosis".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Diagnosis".into()
-    }
-}
-/// The way from a volume's guest to its drives.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumePath {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// State of the volume. It is unknown without a leader.
-    #[prost(enumeration = "VolumeState", tag = "2")]
-    pub state: i32,
-    /// The node of the guest, if the volume is attached.
-    #[prost(string, optional, tag = "3")]
-    pub attached_on: ::core::option::Option<::prost::alloc::string::String>,
-    /// The drives that hold replicas, by node name.
-    #[prost(message, repeated, tag = "4")]
-    pub replicas: ::prost::alloc::vec::Vec<PathDrive>,
-    /// The latency, if the guest has made requests in the last minute.
-    #[prost(message, optional, tag = "5")]
-    pub latency: ::core::option::Option<PathLatency>,
-}
-impl ::prost::Name for VolumePath {
-    const NAME: &'static str = "VolumePath";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumePath".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumePath".into()
-    }
-}
-/// Request of the `ShowProject` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowProjectRequest {
-    /// Name of the project.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ShowProjectRequest {
-    const NAME: &'static str = "ShowProjectRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowProjectRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowProjectRequest".into()
-    }
-}
-/// The part that a metad plays in the Raft group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum MetadRole {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// It handles the requests.
-    Leader = 1,
-    /// It is a voter, and follows the leader.
-    Follower = 2,
-    /// It has started an election.
-    Candidate = 3,
-    /// It receives the log, but does not vote yet.
-    Learner = 4,
-    /// It is stopping.
-    Shutdown = 5,
-    /// It belongs to the cluster, but not to the Raft group.
-    Standby = 6,
-    /// It belongs to no cluster.
-    Unenrolled = 7,
-}
-impl MetadRole {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "METAD_ROLE_UNSPECIFIED",
-            Self::Leader => "METAD_ROLE_LEADER",
-            Self::Follower => "METAD_ROLE_FOLLOWER",
-            Self::Candidate => "METAD_ROLE_CANDIDATE",
-            Self::Learner => "METAD_ROLE_LEARNER",
-            Self::Shutdown => "METAD_ROLE_SHUTDOWN",
-            Self::Standby => "METAD_ROLE_STANDBY",
-            Self::Unenrolled => "METAD_ROLE_UNENROLLED",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "METAD_ROLE_UNSPECIFIED" => Some(Self::Unspecified),
-            "METAD_ROLE_LEADER" => Some(Self::Leader),
-            "METAD_ROLE_FOLLOWER" => Some(Self::Follower),
-            "METAD_ROLE_CANDIDATE" => Some(Self::Candidate),
-            "METAD_ROLE_LEARNER" => Some(Self::Learner),
-            "METAD_ROLE_SHUTDOWN" => Some(Self::Shutdown),
-            "METAD_ROLE_STANDBY" => Some(Self::Standby),
-            "METAD_ROLE_UNENROLLED" => Some(Self::Unenrolled),
-            _ => None,
-        }
-    }
-}
-/// The steps of a rotation, in order. A step that is not the next one has no effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum RotationStep {
-    /// Changes nothing, and only reports the daemons that are behind.
-    Unspecified = 0,
-    /// Creates a new authority, which the daemons trust in addition to the old one.
-    Trust = 1,
-    /// Replaces the daemons' certificates with ones from the new authority.
-    Sign = 2,
-    /// Stops trusting the old authority.
-    Retire = 3,
-}
-impl RotationStep {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "ROTATION_STEP_UNSPECIFIED",
-            Self::Trust => "ROTATION_STEP_TRUST",
-            Self::Sign => "ROTATION_STEP_SIGN",
-            Self::Retire => "ROTATION_STEP_RETIRE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "ROTATION_STEP_UNSPECIFIED" => Some(Self::Unspecified),
-            "ROTATION_STEP_TRUST" => Some(Self::Trust),
-            "ROTATION_STEP_SIGN" => Some(Self::Sign),
-            "ROTATION_STEP_RETIRE" => Some(Self::Retire),
-            _ => None,
-        }
-    }
-}
-/// Severity of a health check, or the overall health of the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Health {
-    /// Not set.
-    Unspecified = 0,
-    /// No problems.
-    Ok = 1,
-    /// A problem needs attention.
-    Warn = 2,
-    /// A serious problem needs immediate attention.
-    Err = 3,
-}
-impl Health {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "HEALTH_UNSPECIFIED",
-            Self::Ok => "HEALTH_OK",
-            Self::Warn => "HEALTH_WARN",
-            Self::Err => "HEALTH_ERR",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "HEALTH_UNSPECIFIED" => Some(Self::Unspecified),
-            "HEALTH_OK" => Some(Self::Ok),
-            "HEALTH_WARN" => Some(Self::Warn),
-            "HEALTH_ERR" => Some(Self::Err),
-            _ => None,
-        }
-    }
-}
-/// How much attention an event needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Severity {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The event is part of normal operation.
-    Info = 1,
-    /// The event may need attention.
-    Warn = 2,
-    /// The event needs attention now.
-    Error = 3,
-}
-impl Severity {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "SEVERITY_UNSPECIFIED",
-            Self::Info => "SEVERITY_INFO",
-            Self::Warn => "SEVERITY_WARN",
-            Self::Error => "SEVERITY_ERROR",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
-            "SEVERITY_INFO" => Some(Self::Info),
-            "SEVERITY_WARN" => Some(Self::Warn),
-            "SEVERITY_ERROR" => Some(Self::Error),
-            _ => None,
-        }
-    }
-}
-/// The state of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum NodeState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The node is in service.
-    Up = 1,
-    /// Replicas are being moved off the node.
-    Draining = 2,
-    /// The node accepts no replicas, and has none left.
-    Drained = 3,
-    /// The node has failed or is stopped.
-    Down = 4,
-    /// The node sends heartbeats, but counts as down because it has failed repeatedly.
-    Flapping = 5,
-}
-impl NodeState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "NODE_STATE_UNSPECIFIED",
-            Self::Up => "NODE_STATE_UP",
-            Self::Draining => "NODE_STATE_DRAINING",
-            Self::Drained => "NODE_STATE_DRAINED",
-            Self::Down => "NODE_STATE_DOWN",
-            Self::Flapping => "NODE_STATE_FLAPPING",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "NODE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "NODE_STATE_UP" => Some(Self::Up),
-            "NODE_STATE_DRAINING" => Some(Self::Draining),
-            "NODE_STATE_DRAINED" => Some(Self::Drained),
-            "NODE_STATE_DOWN" => Some(Self::Down),
-            "NODE_STATE_FLAPPING" => Some(Self::Flapping),
-            _ => None,
-        }
-    }
-}
-/// The program of a daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum DaemonKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The storage daemon.
-    Blockd = 1,
-    /// The metadata daemon.
-    Metad = 2,
-}
-impl DaemonKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
-            Self::Blockd => "DAEMON_KIND_BLOCKD",
-            Self::Metad => "DAEMON_KIND_METAD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
-            "DAEMON_KIND_METAD" => Some(Self::Metad),
-            _ => None,
-        }
-    }
-}
-/// The effect on a chunk of stopping a node, most severe first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ImpactKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The node has the only reachable in-sync replica.
-    Unavailable = 1,
-    /// The other replicas are in doubt after a power failure, and cannot be used without this one.
-    InDoubt = 2,
-    /// Fewer than `min_in_sync` replicas would remain, so writes would block.
-    BelowMin = 3,
-    /// Writes are already blocked, and wait for the replica on this node to resync.
-    ResyncInterrupted = 4,
-    /// A replica on another node is about to restore the full number of copies.
-    ResyncPending = 5,
-}
-impl ImpactKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "IMPACT_KIND_UNSPECIFIED",
-            Self::Unavailable => "IMPACT_KIND_UNAVAILABLE",
-            Self::InDoubt => "IMPACT_KIND_IN_DOUBT",
-            Self::BelowMin => "IMPACT_KIND_BELOW_MIN",
-            Self::ResyncInterrupted => "IMPACT_KIND_RESYNC_INTERRUPTED",
-            Self::ResyncPending => "IMPACT_KIND_RESYNC_PENDING",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "IMPACT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "IMPACT_KIND_UNAVAILABLE" => Some(Self::Unavailable),
-            "IMPACT_KIND_IN_DOUBT" => Some(Self::InDoubt),
-            "IMPACT_KIND_BELOW_MIN" => Some(Self::BelowMin),
-            "IMPACT_KIND_RESYNC_INTERRUPTED" => Some(Self::ResyncInterrupted),
-            "IMPACT_KIND_RESYNC_PENDING" => Some(Self::ResyncPending),
-            _ => None,
-        }
-    }
-}
-/// The state of a drive, from the least to the most serious.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum DriveState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The drive is in service.
-    Up = 1,
-    /// The drive accepts no replicas, and is being emptied.
-    Draining = 2,
-    /// The drive or its node has failed or is stopped.
-    Down = 3,
-    /// No mount of the drive has been confirmed yet.
-    Unconfirmed = 4,
-    /// The drive has returned with older contents than it had.
-    RolledBack = 5,
-}
-impl DriveState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "DRIVE_STATE_UNSPECIFIED",
-            Self::Up => "DRIVE_STATE_UP",
-            Self::Draining => "DRIVE_STATE_DRAINING",
-            Self::Down => "DRIVE_STATE_DOWN",
-            Self::Unconfirmed => "DRIVE_STATE_UNCONFIRMED",
-            Self::RolledBack => "DRIVE_STATE_ROLLED_BACK",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "DRIVE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "DRIVE_STATE_UP" => Some(Self::Up),
-            "DRIVE_STATE_DRAINING" => Some(Self::Draining),
-            "DRIVE_STATE_DOWN" => Some(Self::Down),
-            "DRIVE_STATE_UNCONFIRMED" => Some(Self::Unconfirmed),
-            "DRIVE_STATE_ROLLED_BACK" => Some(Self::RolledBack),
-            _ => None,
-        }
     }
 }
 /// The purpose of a session.
@@ -11791,367 +7981,6 @@ impl WaitFor {
             "WAIT_FOR_DELETED" => Some(Self::Deleted),
             _ => None,
         }
-    }
-}
-/// The work of a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum JobKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Makes a clone independent of its parent.
-    Flatten = 1,
-    /// Frees the hidden layers that rollbacks have left.
-    Consolidate = 2,
-    /// Makes a volume smaller.
-    Shrink = 3,
-    /// Moves all replicas off a node or a drive.
-    Drain = 4,
-    /// Spreads replicas evenly over the drives.
-    Balance = 5,
-    /// Moves a volume to another pool or to other zones.
-    Move = 6,
-    /// Moves replicas off drives that have left their pool.
-    PoolChange = 7,
-    /// Opens or creates a backup repository.
-    Connect = 8,
-    /// Lists the backups in a repository.
-    Scan = 9,
-    /// Backs up volumes or the metadata.
-    Backup = 10,
-    /// Restores a backup into a new volume.
-    Restore = 11,
-    /// Tests a backup by restoring it.
-    Drill = 12,
-    /// Checks the backups in a repository.
-    Verify = 13,
-    /// Frees the space that no backup needs.
-    Prune = 14,
-    /// Deletes backups.
-    Delete = 15,
-    /// Updates a standby.
-    Sync = 16,
-    /// Turns standbys into ordinary volumes.
-    Promote = 17,
-    /// Removes standbys.
-    Remove = 18,
-    /// Moves a volume or a snapshot to the cold tier.
-    Archive = 19,
-    /// Brings a volume back from the cold tier.
-    Recall = 20,
-    /// Applies the lifecycle rules.
-    Lifecycle = 21,
-    /// Reboots a host.
-    Reboot = 22,
-    /// Shuts all hosts down, and ends when they are back.
-    Shutdown = 23,
-    /// Crashes one blockd after another under a verifying load.
-    FireDrill = 24,
-    /// Drains and removes a drive that has a successor.
-    Replace = 25,
-}
-impl JobKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "JOB_KIND_UNSPECIFIED",
-            Self::Flatten => "JOB_KIND_FLATTEN",
-            Self::Consolidate => "JOB_KIND_CONSOLIDATE",
-            Self::Shrink => "JOB_KIND_SHRINK",
-            Self::Drain => "JOB_KIND_DRAIN",
-            Self::Balance => "JOB_KIND_BALANCE",
-            Self::Move => "JOB_KIND_MOVE",
-            Self::PoolChange => "JOB_KIND_POOL_CHANGE",
-            Self::Connect => "JOB_KIND_CONNECT",
-            Self::Scan => "JOB_KIND_SCAN",
-            Self::Backup => "JOB_KIND_BACKUP",
-            Self::Restore => "JOB_KIND_RESTORE",
-            Self::Drill => "JOB_KIND_DRILL",
-            Self::Verify => "JOB_KIND_VERIFY",
-            Self::Prune => "JOB_KIND_PRUNE",
-            Self::Delete => "JOB_KIND_DELETE",
-            Self::Sync => "JOB_KIND_SYNC",
-            Self::Promote => "JOB_KIND_PROMOTE",
-            Self::Remove => "JOB_KIND_REMOVE",
-            Self::Archive => "JOB_KIND_ARCHIVE",
-            Self::Recall => "JOB_KIND_RECALL",
-            Self::Lifecycle => "JOB_KIND_LIFECYCLE",
-            Self::Reboot => "JOB_KIND_REBOOT",
-            Self::Shutdown => "JOB_KIND_SHUTDOWN",
-            Self::FireDrill => "JOB_KIND_FIRE_DRILL",
-            Self::Replace => "JOB_KIND_REPLACE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "JOB_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "JOB_KIND_FLATTEN" => Some(Self::Flatten),
-            "JOB_KIND_CONSOLIDATE" => Some(Self::Consolidate),
-            "JOB_KIND_SHRINK" => Some(Self::Shrink),
-            "JOB_KIND_DRAIN" => Some(Self::Drain),
-            "JOB_KIND_BALANCE" => Some(Self::Balance),
-            "JOB_KIND_MOVE" => Some(Self::Move),
-            "JOB_KIND_POOL_CHANGE" => Some(Self::PoolChange),
-            "JOB_KIND_CONNECT" => Some(Self::Connect),
-            "JOB_KIND_SCAN" => Some(Self::Scan),
-            "JOB_KIND_BACKUP" => Some(Self::Backup),
-            "JOB_KIND_RESTORE" => Some(Self::Restore),
-            "JOB_KIND_DRILL" => Some(Self::Drill),
-            "JOB_KIND_VERIFY" => Some(Self::Verify),
-            "JOB_KIND_PRUNE" => Some(Self::Prune),
-            "JOB_KIND_DELETE" => Some(Self::Delete),
-            "JOB_KIND_SYNC" => Some(Self::Sync),
-            "JOB_KIND_PROMOTE" => Some(Self::Promote),
-            "JOB_KIND_REMOVE" => Some(Self::Remove),
-            "JOB_KIND_ARCHIVE" => Some(Self::Archive),
-            "JOB_KIND_RECALL" => Some(Self::Recall),
-            "JOB_KIND_LIFECYCLE" => Some(Self::Lifecycle),
-            "JOB_KIND_REBOOT" => Some(Self::Reboot),
-            "JOB_KIND_SHUTDOWN" => Some(Self::Shutdown),
-            "JOB_KIND_FIRE_DRILL" => Some(Self::FireDrill),
-            "JOB_KIND_REPLACE" => Some(Self::Replace),
-            _ => None,
-        }
-    }
-}
-/// The progress of a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum JobState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// No backup daemon has taken the job yet.
-    Queued = 1,
-    /// The job is in progress, or is blocked.
-    Running = 2,
-    /// The job has succeeded.
-    Done = 3,
-    /// A user has cancelled the job.
-    Cancelled = 4,
-    /// The job has ended without completing its work.
-    Failed = 5,
-    /// The job's volume was deleted.
-    Aborted = 6,
-}
-impl JobState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "JOB_STATE_UNSPECIFIED",
-            Self::Queued => "JOB_STATE_QUEUED",
-            Self::Running => "JOB_STATE_RUNNING",
-            Self::Done => "JOB_STATE_DONE",
-            Self::Cancelled => "JOB_STATE_CANCELLED",
-            Self::Failed => "JOB_STATE_FAILED",
-            Self::Aborted => "JOB_STATE_ABORTED",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "JOB_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "JOB_STATE_QUEUED" => Some(Self::Queued),
-            "JOB_STATE_RUNNING" => Some(Self::Running),
-            "JOB_STATE_DONE" => Some(Self::Done),
-            "JOB_STATE_CANCELLED" => Some(Self::Cancelled),
-            "JOB_STATE_FAILED" => Some(Self::Failed),
-            "JOB_STATE_ABORTED" => Some(Self::Aborted),
-            _ => None,
-        }
-    }
-}
-/// Request of the `Init` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InitRequest {
-    /// Cluster name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Name of this host in the cluster. If empty, the short host name is used.
-    #[prost(string, tag = "130")]
-    pub host_name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for InitRequest {
-    const NAME: &'static str = "InitRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.InitRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.InitRequest".into()
-    }
-}
-/// The cluster that was created.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InitResponse {
-    /// Cluster id, 16 bytes, big-endian.
-    #[prost(bytes = "vec", tag = "1")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for InitResponse {
-    const NAME: &'static str = "InitResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.InitResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.InitResponse".into()
-    }
-}
-/// Request of the `Join` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JoinRequest {
-    /// A join token that is not node-only.
-    #[prost(string, tag = "1")]
-    pub token: ::prost::alloc::string::String,
-    /// Name of this host in the cluster. If empty, the short host name is used.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for JoinRequest {
-    const NAME: &'static str = "JoinRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.JoinRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.JoinRequest".into()
-    }
-}
-/// The identity of the metad that has joined.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JoinResponse {
-    /// Metad id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Cluster id, 16 bytes, big-endian.
-    #[prost(bytes = "vec", tag = "2")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for JoinResponse {
-    const NAME: &'static str = "JoinResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.JoinResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.JoinResponse".into()
-    }
-}
-/// Request of the `Enroll` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrollRequest {
-    /// The secret from the join token, 16 bytes.
-    #[prost(bytes = "vec", tag = "1")]
-    pub secret: ::prost::alloc::vec::Vec<u8>,
-    /// The daemon's public key, as a SubjectPublicKeyInfo.
-    #[prost(bytes = "vec", tag = "2")]
-    pub public_key: ::prost::alloc::vec::Vec<u8>,
-    /// True for a metad, false for a blockd.
-    #[prost(bool, tag = "3")]
-    pub metad: bool,
-    /// The daemon's id, or 0 to have one assigned.
-    #[prost(uint64, tag = "4")]
-    pub id: u64,
-    /// The cluster that the daemon already belongs to, 16 bytes, big-endian. Empty if there is none.
-    #[prost(bytes = "vec", tag = "5")]
-    pub cluster: ::prost::alloc::vec::Vec<u8>,
-    /// Name of the host.
-    #[prost(string, tag = "6")]
-    pub name: ::prost::alloc::string::String,
-    /// The advertised address of a metad, or the data address of a node, as `host:port`.
-    #[prost(string, tag = "7")]
-    pub address: ::prost::alloc::string::String,
-    /// Failure domain of a node. Empty if there is none.
-    #[prost(string, tag = "8")]
-    pub zone: ::prost::alloc::string::String,
-    /// Process number of a node.
-    #[prost(uint64, tag = "9")]
-    pub process: u64,
-    /// The host names and IP addresses for the certificate.
-    #[prost(string, repeated, tag = "10")]
-    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for EnrollRequest {
-    const NAME: &'static str = "EnrollRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EnrollRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EnrollRequest".into()
-    }
-}
-/// Response of the `Enroll` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EnrollResponse {
-    /// The daemon's certificates.
-    #[prost(message, optional, tag = "1")]
-    pub certificates: ::core::option::Option<Certificates>,
-    /// The members of the Raft group.
-    #[prost(message, repeated, tag = "2")]
-    pub members: ::prost::alloc::vec::Vec<MetadMember>,
-}
-impl ::prost::Name for EnrollResponse {
-    const NAME: &'static str = "EnrollResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EnrollResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EnrollResponse".into()
-    }
-}
-/// Request of the `Renew` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenewRequest {
-    /// The certificates that the daemon uses now. They may be newer than those of the connection.
-    #[prost(message, optional, tag = "1")]
-    pub current: ::core::option::Option<Certificates>,
-    /// The host names and IP addresses that the certificate should have.
-    #[prost(string, repeated, tag = "2")]
-    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The advertised address of a metad, as `host:port`.
-    #[prost(string, tag = "3")]
-    pub address: ::prost::alloc::string::String,
-    /// The address of a metad's dashboard, as in `MetadInfo`.
-    #[prost(string, tag = "4")]
-    pub dashboard: ::prost::alloc::string::String,
-}
-impl ::prost::Name for RenewRequest {
-    const NAME: &'static str = "RenewRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RenewRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RenewRequest".into()
-    }
-}
-/// Response of the `Renew` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RenewResponse {
-    /// The certificates to use from now on. Absent if they are unchanged.
-    #[prost(message, optional, tag = "1")]
-    pub certificates: ::core::option::Option<Certificates>,
-    /// The members of the Raft group.
-    #[prost(message, repeated, tag = "2")]
-    pub members: ::prost::alloc::vec::Vec<MetadMember>,
-}
-impl ::prost::Name for RenewResponse {
-    const NAME: &'static str = "RenewResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RenewResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RenewResponse".into()
     }
 }
 /// Request of the `Status` call.
@@ -12492,6 +8321,4177 @@ impl ::prost::Name for ShutdownResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.ShutdownResponse".into()
+    }
+}
+/// Request of the `SetAlertTarget` call. It replaces all settings, so a stored secret never goes to another server.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAlertTargetRequest {
+    /// Name of the target.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "AlertKind", tag = "2")]
+    pub kind: i32,
+    /// For e-mail, `smtp://HOST` (STARTTLS, port 587), `smtps://HOST` (TLS, port 465) or `smtp+insecure://HOST` (port 25),
+    /// optionally with a port. Otherwise the URL of the ntfy topic, the Gotify server or the webhook.
+    #[prost(string, tag = "3")]
+    pub url: ::prost::alloc::string::String,
+    /// The sender of e-mail.
+    #[prost(string, tag = "4")]
+    pub from: ::prost::alloc::string::String,
+    /// The recipients of e-mail.
+    #[prost(string, repeated, tag = "5")]
+    pub to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The user at the SMTP server, if it needs a login.
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    /// That user's password, the token of a Gotify application, or a bearer token for ntfy or a webhook.
+    #[prost(string, tag = "7")]
+    pub secret: ::prost::alloc::string::String,
+    /// The certificate of the server's authority in PEM encoding, unless the hosts trust it.
+    #[prost(string, tag = "8")]
+    pub ca_pem: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "9")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetAlertTargetRequest {
+    const NAME: &'static str = "SetAlertTargetRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetAlertTargetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetAlertTargetRequest".into()
+    }
+}
+/// Request of the `TestAlertTarget` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestAlertTargetRequest {
+    /// Name of the target.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for TestAlertTargetRequest {
+    const NAME: &'static str = "TestAlertTargetRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TestAlertTargetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TestAlertTargetRequest".into()
+    }
+}
+/// A list of alert targets.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AlertTargets {
+    /// The targets, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub targets: ::prost::alloc::vec::Vec<AlertTarget>,
+}
+impl ::prost::Name for AlertTargets {
+    const NAME: &'static str = "AlertTargets";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AlertTargets".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AlertTargets".into()
+    }
+}
+/// A target of alerts, without its secrets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlertTarget {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "AlertKind", tag = "2")]
+    pub kind: i32,
+    /// The scheme, host and port of its URL. The rest is often a secret, so it is never returned.
+    #[prost(string, tag = "3")]
+    pub origin: ::prost::alloc::string::String,
+    /// The sender of e-mail.
+    #[prost(string, tag = "4")]
+    pub from: ::prost::alloc::string::String,
+    /// The recipients of e-mail.
+    #[prost(string, repeated, tag = "5")]
+    pub to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The user at the SMTP server.
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    /// Whether it has a password or a token.
+    #[prost(bool, tag = "7")]
+    pub has_secret: bool,
+    /// Whether it has the certificate of an authority.
+    #[prost(bool, tag = "8")]
+    pub has_ca: bool,
+    /// Why the current leader's latest delivery failed. Empty if it succeeded, or if there was none.
+    #[prost(string, tag = "9")]
+    pub last_error: ::prost::alloc::string::String,
+    /// The SHA-256 digest of its whole URL in hexadecimal, with which a script can tell whether the URL must change.
+    #[prost(string, tag = "10")]
+    pub url_sha256: ::prost::alloc::string::String,
+}
+impl ::prost::Name for AlertTarget {
+    const NAME: &'static str = "AlertTarget";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AlertTarget".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AlertTarget".into()
+    }
+}
+/// The way in which alerts reach a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AlertKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// E-mail over SMTP.
+    Email = 1,
+    /// A topic of an ntfy server.
+    Ntfy = 2,
+    /// An application of a Gotify server.
+    Gotify = 3,
+    /// A POST request with JSON, whose field `text` Slack and similar chat servers display.
+    Webhook = 4,
+}
+impl AlertKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ALERT_KIND_UNSPECIFIED",
+            Self::Email => "ALERT_KIND_EMAIL",
+            Self::Ntfy => "ALERT_KIND_NTFY",
+            Self::Gotify => "ALERT_KIND_GOTIFY",
+            Self::Webhook => "ALERT_KIND_WEBHOOK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ALERT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "ALERT_KIND_EMAIL" => Some(Self::Email),
+            "ALERT_KIND_NTFY" => Some(Self::Ntfy),
+            "ALERT_KIND_GOTIFY" => Some(Self::Gotify),
+            "ALERT_KIND_WEBHOOK" => Some(Self::Webhook),
+            _ => None,
+        }
+    }
+}
+/// One record. In a request, `number` and the hashes are not set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditRecord {
+    /// Position in the log, starting at 1.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// When the action happened, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// Who has acted, such as `user/ann`, `token/ci@node01`, `root@node01` or `anonymous`.
+    #[prost(string, tag = "3")]
+    pub caller: ::prost::alloc::string::String,
+    /// The client's IP address, or `local` for a Unix socket.
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    /// The call or HTTP route, `AttachVolume`, or `NbdOpen`.
+    #[prost(string, tag = "5")]
+    pub action: ::prost::alloc::string::String,
+    /// The names of the objects, separated by spaces.
+    #[prost(string, tag = "6")]
+    pub object: ::prost::alloc::string::String,
+    /// The arguments of a change, or the reason for a denial. Its format may change.
+    #[prost(string, tag = "7")]
+    pub detail: ::prost::alloc::string::String,
+    /// `ok`, `denied`, or an error code such as `E1203`.
+    #[prost(string, tag = "8")]
+    pub result: ::prost::alloc::string::String,
+    /// The hash of the preceding record, 32 bytes.
+    #[prost(bytes = "vec", tag = "9")]
+    pub previous: ::prost::alloc::vec::Vec<u8>,
+    /// The SHA-256 digest of the other fields, 32 bytes.
+    #[prost(bytes = "vec", tag = "10")]
+    pub hash: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AuditRecord {
+    const NAME: &'static str = "AuditRecord";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AuditRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AuditRecord".into()
+    }
+}
+/// Request of the `ListAudit` call. An empty or zero field does not filter.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListAuditRequest {
+    /// Only records with a higher number.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// At most this many of the newest matching records.
+    #[prost(uint32, optional, tag = "2")]
+    pub limit: ::core::option::Option<u32>,
+    /// Only records from this time on, in Unix milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+    /// Only records of this caller, on any host.
+    #[prost(string, tag = "4")]
+    pub caller: ::prost::alloc::string::String,
+    /// Only records with this action.
+    #[prost(string, tag = "5")]
+    pub action: ::prost::alloc::string::String,
+    /// Only records that name this object or one of its snapshots. `PROJECT/` matches all volumes of a project.
+    #[prost(string, tag = "6")]
+    pub object: ::prost::alloc::string::String,
+    /// Only records with this result.
+    #[prost(string, tag = "7")]
+    pub result: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListAuditRequest {
+    const NAME: &'static str = "ListAuditRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListAuditRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListAuditRequest".into()
+    }
+}
+/// Records of the audit log, and its head at the same moment.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AuditLog {
+    /// The matching records, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<AuditRecord>,
+    /// The numbers of the first and the last record, and the hash of the last, as `FIRST-LAST:HASH`.
+    #[prost(string, tag = "2")]
+    pub head: ::prost::alloc::string::String,
+    /// The number of denials that the leader has counted but not recorded yet.
+    #[prost(uint64, tag = "3")]
+    pub suppressed: u64,
+}
+impl ::prost::Name for AuditLog {
+    const NAME: &'static str = "AuditLog";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AuditLog".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AuditLog".into()
+    }
+}
+/// Request of the `RecordAudit` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordAuditRequest {
+    /// The record to append.
+    #[prost(message, optional, tag = "1")]
+    pub record: ::core::option::Option<AuditRecord>,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RecordAuditRequest {
+    const NAME: &'static str = "RecordAuditRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecordAuditRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecordAuditRequest".into()
+    }
+}
+/// A list of backup repositories.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Repositories {
+    /// The repositories, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub repositories: ::prost::alloc::vec::Vec<Repository>,
+    /// Whether the key of the backups of the metadata has been exported. Unset while the cluster has no such key.
+    #[prost(bool, optional, tag = "8")]
+    pub metadata_key_exported: ::core::option::Option<bool>,
+}
+impl ::prost::Name for Repositories {
+    const NAME: &'static str = "Repositories";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Repositories".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Repositories".into()
+    }
+}
+/// The key that encrypts the backups of the cluster's metadata, in addition to the key of their repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadataKey {
+    /// The key, as it is written in a key file.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+}
+impl ::prost::Name for MetadataKey {
+    const NAME: &'static str = "MetadataKey";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MetadataKey".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MetadataKey".into()
+    }
+}
+/// A backup repository, without its key and its credentials.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Repository {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `s3://BUCKET/PREFIX` or a directory.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// When the cluster's metadata was last backed up, if ever.
+    #[prost(uint64, tag = "3")]
+    pub metadata_ms: u64,
+    /// Why the latest backup of the metadata failed, if it did.
+    #[prost(string, optional, tag = "4")]
+    pub metadata_failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When it was last pruned, if ever.
+    #[prost(uint64, tag = "5")]
+    pub pruned_ms: u64,
+    /// When it was last verified, if ever.
+    #[prost(uint64, tag = "6")]
+    pub verified_ms: u64,
+    /// The ids of up to 200 backups that are known to be damaged.
+    #[prost(string, repeated, tag = "7")]
+    pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The URL of the S3 server, unless it is Amazon's.
+    #[prost(string, optional, tag = "8")]
+    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
+    /// The S3 region.
+    #[prost(string, optional, tag = "9")]
+    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
+    /// The limit on the bytes per second of all jobs together.
+    #[prost(uint64, optional, tag = "10")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Whether a backup daemon has opened it.
+    #[prost(bool, tag = "11")]
+    pub connected: bool,
+    /// The number of volumes that have backups in it.
+    #[prost(uint64, tag = "12")]
+    pub volumes: u64,
+    /// The number of its backups.
+    #[prost(uint64, tag = "13")]
+    pub backups: u64,
+    /// The random id that it got when it was created, once a backup daemon has read it.
+    #[prost(string, tag = "18")]
+    pub repository_id: ::prost::alloc::string::String,
+    /// For how many milliseconds S3 Object Lock protects each new backup.
+    #[prost(uint64, optional, tag = "21")]
+    pub lock_ms: ::core::option::Option<u64>,
+    /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
+    #[prost(uint64, optional, tag = "31")]
+    pub as_of_ms: ::core::option::Option<u64>,
+    /// The nodes whose latest periodic check of it has failed, each as `NODE: REASON`.
+    #[prost(string, repeated, tag = "32")]
+    pub node_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Repository {
+    const NAME: &'static str = "Repository";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Repository".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Repository".into()
+    }
+}
+/// One backup of a volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeBackup {
+    /// Its id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The name of the cluster that made it.
+    #[prost(string, tag = "2")]
+    pub cluster: ::prost::alloc::string::String,
+    /// The policy that made it, if any.
+    #[prost(string, tag = "3")]
+    pub policy: ::prost::alloc::string::String,
+    /// When its snapshot was taken.
+    #[prost(uint64, tag = "4")]
+    pub taken_ms: u64,
+    /// The size of the volume in bytes.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    /// The bytes that were read from the volume.
+    #[prost(uint64, tag = "6")]
+    pub read_bytes: u64,
+    /// The bytes that were added to the repository.
+    #[prost(uint64, tag = "7")]
+    pub uploaded_bytes: u64,
+    /// Whether the volume was encrypted. The backup always is.
+    #[prost(bool, tag = "8")]
+    pub encrypted: bool,
+    /// Whether a verification or a drill has found it damaged.
+    #[prost(bool, tag = "9")]
+    pub damaged: bool,
+    /// The name that the volume had.
+    #[prost(string, tag = "10")]
+    pub volume: ::prost::alloc::string::String,
+    /// The name of the snapshot that was backed up.
+    #[prost(string, tag = "11")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// Whether a standby, a cold volume or a restore needs it, so that it cannot be deleted.
+    #[prost(bool, tag = "12")]
+    pub pinned: bool,
+    /// Tells apart the volumes that have had the same name. It survives a rename and a failover.
+    #[prost(string, tag = "13")]
+    pub lineage: ::prost::alloc::string::String,
+    /// Whether it is the backup of an earlier volume, whose name now belongs to another.
+    #[prost(bool, tag = "14")]
+    pub predecessor: bool,
+    /// The Kubernetes claim that the volume had, as `NAMESPACE/NAME`. Empty if it had none.
+    #[prost(string, tag = "25")]
+    pub claim: ::prost::alloc::string::String,
+}
+impl ::prost::Name for VolumeBackup {
+    const NAME: &'static str = "VolumeBackup";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeBackup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeBackup".into()
+    }
+}
+/// The volumes that this cluster backs up.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LatestBackups {
+    /// The entries, by repository and volume.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<LatestBackup>,
+}
+impl ::prost::Name for LatestBackups {
+    const NAME: &'static str = "LatestBackups";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LatestBackups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LatestBackups".into()
+    }
+}
+/// The state of the backups of one volume to one repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LatestBackup {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// Name of the volume.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// The newest backup that this cluster has made.
+    #[prost(message, optional, tag = "3")]
+    pub backup: ::core::option::Option<VolumeBackup>,
+    /// How long it took, in milliseconds.
+    #[prost(uint64, optional, tag = "4")]
+    pub duration_ms: ::core::option::Option<u64>,
+    /// Why the latest backup failed, if it did.
+    #[prost(string, optional, tag = "5")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the next backup was due, if it is overdue.
+    #[prost(uint64, optional, tag = "6")]
+    pub overdue_since_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for LatestBackup {
+    const NAME: &'static str = "LatestBackup";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LatestBackup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LatestBackup".into()
+    }
+}
+/// Response of the `ShowCoverage` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Coverage {
+    /// The existing volumes by name, and then the absent ones.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeCoverage>,
+}
+impl ::prost::Name for Coverage {
+    const NAME: &'static str = "Coverage";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Coverage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Coverage".into()
+    }
+}
+/// The state of one volume's backups in all repositories.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeCoverage {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The state.
+    #[prost(enumeration = "CoverageState", tag = "2")]
+    pub state: i32,
+    /// The backup policies that select it.
+    #[prost(string, repeated, tag = "3")]
+    pub policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The repository that holds `backup`.
+    #[prost(string, optional, tag = "4")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// Its newest backup that is not known to be damaged.
+    #[prost(message, optional, tag = "5")]
+    pub backup: ::core::option::Option<VolumeBackup>,
+}
+impl ::prost::Name for VolumeCoverage {
+    const NAME: &'static str = "VolumeCoverage";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeCoverage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeCoverage".into()
+    }
+}
+/// A list of backup policies.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupPolicies {
+    /// The policies, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub policies: ::prost::alloc::vec::Vec<BackupPolicy>,
+}
+impl ::prost::Name for BackupPolicies {
+    const NAME: &'static str = "BackupPolicies";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPolicies".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPolicies".into()
+    }
+}
+/// A list of restore drills.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Drills {
+    /// The drills, by repository and volume.
+    #[prost(message, repeated, tag = "1")]
+    pub drills: ::prost::alloc::vec::Vec<Drill>,
+}
+impl ::prost::Name for Drills {
+    const NAME: &'static str = "Drills";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Drills".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Drills".into()
+    }
+}
+/// The latest restore drill of a volume's backups.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Drill {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// Name of the volume.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// The id of the backup that was restored.
+    #[prost(string, tag = "3")]
+    pub backup: ::prost::alloc::string::String,
+    /// The hook that checked the restored volume.
+    #[prost(string, optional, tag = "4")]
+    pub command: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the drill ended.
+    #[prost(uint64, tag = "5")]
+    pub finished_ms: u64,
+    /// How long the restore took, in milliseconds. 0 if the drill failed.
+    #[prost(uint64, tag = "6")]
+    pub restore_ms: u64,
+    /// The bytes that were restored.
+    #[prost(uint64, tag = "7")]
+    pub bytes: u64,
+    /// Why the drill failed. Unset if it passed.
+    #[prost(string, optional, tag = "8")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When a drill last passed, if ever.
+    #[prost(uint64, tag = "9")]
+    pub passed_ms: u64,
+    /// When the next drill was due, if it is overdue.
+    #[prost(uint64, optional, tag = "10")]
+    pub overdue_since_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Drill {
+    const NAME: &'static str = "Drill";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Drill".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Drill".into()
+    }
+}
+/// Everything that is needed to open a repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RepositoryAccess {
+    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes mount.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The key or passphrase that encrypts the repository. Keep a copy outside the cluster.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    /// The URL of the S3 server, unless it is Amazon's.
+    #[prost(string, optional, tag = "3")]
+    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
+    /// The S3 region.
+    #[prost(string, optional, tag = "4")]
+    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
+    /// The certificate of the S3 server or of its authority in PEM encoding, unless the hosts trust it.
+    #[prost(string, optional, tag = "5")]
+    pub ca_pem: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the S3 server may be reached without TLS.
+    #[prost(bool, tag = "6")]
+    pub allow_http: bool,
+    /// The access key for S3.
+    #[prost(message, optional, tag = "7")]
+    pub credentials: ::core::option::Option<S3Credentials>,
+    /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
+    #[prost(uint64, optional, tag = "11")]
+    pub as_of_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for RepositoryAccess {
+    const NAME: &'static str = "RepositoryAccess";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RepositoryAccess".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RepositoryAccess".into()
+    }
+}
+/// An access key for S3.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct S3Credentials {
+    /// Its id.
+    #[prost(string, tag = "1")]
+    pub access_key_id: ::prost::alloc::string::String,
+    /// Its secret.
+    #[prost(string, tag = "2")]
+    pub secret_access_key: ::prost::alloc::string::String,
+}
+impl ::prost::Name for S3Credentials {
+    const NAME: &'static str = "S3Credentials";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.S3Credentials".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.S3Credentials".into()
+    }
+}
+/// Request of the `ShowRepositoryAccess` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowRepositoryAccessRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShowRepositoryAccessRequest {
+    const NAME: &'static str = "ShowRepositoryAccessRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowRepositoryAccessRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowRepositoryAccessRequest".into()
+    }
+}
+/// Request of the `AddRepository` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddRepositoryRequest {
+    /// The name by which this cluster refers to the repository.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How to open it.
+    #[prost(message, optional, tag = "2")]
+    pub access: ::core::option::Option<RepositoryAccess>,
+    /// Whether to create the repository. Otherwise it must exist.
+    #[prost(bool, tag = "3")]
+    pub create: bool,
+    /// The limit on the bytes per second of all jobs together.
+    #[prost(uint64, optional, tag = "4")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For how many milliseconds S3 Object Lock protects each new backup.
+    #[prost(uint64, optional, tag = "11")]
+    pub lock_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for AddRepositoryRequest {
+    const NAME: &'static str = "AddRepositoryRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddRepositoryRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddRepositoryRequest".into()
+    }
+}
+/// Request of the `SetRepository` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetRepositoryRequest {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The new access key.
+    #[prost(message, optional, tag = "2")]
+    pub credentials: ::core::option::Option<S3Credentials>,
+    /// The new limit on the bytes per second of all jobs together, or 0 for none.
+    #[prost(uint64, optional, tag = "3")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The new `s3://BUCKET/PREFIX` or directory.
+    #[prost(string, optional, tag = "5")]
+    pub url: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new URL of the S3 server, or empty for Amazon's.
+    #[prost(string, optional, tag = "6")]
+    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new S3 region, or empty for the default.
+    #[prost(string, optional, tag = "7")]
+    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new certificate of the S3 server or of its authority in PEM encoding, or empty for none.
+    #[prost(string, optional, tag = "8")]
+    pub ca_pem: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the S3 server may be reached without TLS.
+    #[prost(bool, optional, tag = "9")]
+    pub allow_http: ::core::option::Option<bool>,
+    /// Accept the new address even if backups are missing there.
+    #[prost(bool, tag = "10")]
+    pub force: bool,
+}
+impl ::prost::Name for SetRepositoryRequest {
+    const NAME: &'static str = "SetRepositoryRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetRepositoryRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetRepositoryRequest".into()
+    }
+}
+/// Request of the `ListBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, the name of a volume, or `VOLUME@SNAPSHOT`. The default is all backups.
+    #[prost(string, optional, tag = "2")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ListBackupsRequest {
+    const NAME: &'static str = "ListBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListBackupsRequest".into()
+    }
+}
+/// Backups in one repository, as of the last time that a backup daemon listed them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Backups {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// The newest 400 backups of each volume, by volume and oldest first.
+    #[prost(message, repeated, tag = "2")]
+    pub backups: ::prost::alloc::vec::Vec<VolumeBackup>,
+    /// The number of older ones, which only `blockctl backup list --url` shows.
+    #[prost(uint64, tag = "3")]
+    pub omitted: u64,
+    /// The ids of the backups that are too damaged to tell their volume.
+    #[prost(string, repeated, tag = "4")]
+    pub unreadable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Backups {
+    const NAME: &'static str = "Backups";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Backups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Backups".into()
+    }
+}
+/// A list of backup daemons.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupDaemons {
+    /// The daemons, by node.
+    #[prost(message, repeated, tag = "1")]
+    pub daemons: ::prost::alloc::vec::Vec<BackupDaemon>,
+}
+impl ::prost::Name for BackupDaemons {
+    const NAME: &'static str = "BackupDaemons";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupDaemons".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupDaemons".into()
+    }
+}
+/// The backup daemon of one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupDaemon {
+    /// Name of the node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The Unix socket on which it serves backups over NBD.
+    #[prost(string, tag = "2")]
+    pub socket: ::prost::alloc::string::String,
+    /// The state of its cache, once it has used that.
+    #[prost(message, optional, tag = "3")]
+    pub cache: ::core::option::Option<CacheStats>,
+}
+impl ::prost::Name for BackupDaemon {
+    const NAME: &'static str = "BackupDaemon";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupDaemon".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupDaemon".into()
+    }
+}
+/// Request of the `StartBackup` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartBackupRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The volumes, or existing snapshots as `VOLUME@SNAPSHOT`.
+    #[prost(string, repeated, tag = "2")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the volumes are snapshotted at the same instant, by one job.
+    #[prost(bool, tag = "3")]
+    pub group: bool,
+    /// Whether to read all data, and not only the changes.
+    #[prost(bool, tag = "4")]
+    pub full: bool,
+    /// Whether to back up the cluster's metadata too. Only for administrators of the cluster.
+    #[prost(bool, tag = "5")]
+    pub metadata: bool,
+    /// Whether to continue the backups that another cluster has made under the same names. That cluster can then add no
+    /// more. Only for administrators of the cluster.
+    #[prost(bool, tag = "6")]
+    pub take_over: bool,
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
+    #[prost(uint64, optional, tag = "7")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "8")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StartBackupRequest {
+    const NAME: &'static str = "StartBackupRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartBackupRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartBackupRequest".into()
+    }
+}
+/// Request of the `StartRestore` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StartRestoreRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, the name of a volume for its newest backup, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub backup: ::prost::alloc::string::String,
+    /// The name of the new volume.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Its size in bytes. The default is that of the backup.
+    #[prost(uint64, optional, tag = "4")]
+    pub size: ::core::option::Option<u64>,
+    /// Properties that replace those in the backup. Only for administrators of the cluster.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub properties: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
+    #[prost(uint64, optional, tag = "6")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "7")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The volume whose place the new one will take. If the backup is one of its own, its retention and its standbys
+    /// pass to the new volume.
+    #[prost(string, optional, tag = "8")]
+    pub replaces: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for StartRestoreRequest {
+    const NAME: &'static str = "StartRestoreRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartRestoreRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartRestoreRequest".into()
+    }
+}
+/// Request of the `StartDrill` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartDrillRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, the name of a volume for its newest backup, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub backup: ::prost::alloc::string::String,
+    /// The name of a hook that checks the restored volume.
+    #[prost(string, optional, tag = "3")]
+    pub command: ::core::option::Option<::prost::alloc::string::String>,
+    /// How long the hook may run. The default is an hour.
+    #[prost(uint64, optional, tag = "4")]
+    pub timeout_ms: ::core::option::Option<u64>,
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
+    #[prost(uint64, optional, tag = "5")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StartDrillRequest {
+    const NAME: &'static str = "StartDrillRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartDrillRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartDrillRequest".into()
+    }
+}
+/// Request of the `VerifyBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, or the name of a volume for all its backups. The default is all backups.
+    #[prost(string, optional, tag = "2")]
+    pub backup: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether to check only that the data exists, without reading it.
+    #[prost(bool, tag = "3")]
+    pub quick: bool,
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
+    #[prost(uint64, optional, tag = "4")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for VerifyBackupsRequest {
+    const NAME: &'static str = "VerifyBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VerifyBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VerifyBackupsRequest".into()
+    }
+}
+/// Request of the `PruneBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PruneBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The volume whose backups are deleted unless `keep` retains them.
+    #[prost(string, optional, tag = "2")]
+    pub volume: ::core::option::Option<::prost::alloc::string::String>,
+    /// The backups of that volume to retain.
+    #[prost(message, optional, tag = "3")]
+    pub keep: ::core::option::Option<Retention>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether to upgrade the repository first to format 3, which has packs and patches.
+    #[prost(bool, tag = "11")]
+    pub upgrade_format: bool,
+}
+impl ::prost::Name for PruneBackupsRequest {
+    const NAME: &'static str = "PruneBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PruneBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PruneBackupsRequest".into()
+    }
+}
+/// Request of the `DeleteBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ids of the backups.
+    #[prost(string, repeated, tag = "2")]
+    pub backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeleteBackupsRequest {
+    const NAME: &'static str = "DeleteBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeleteBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeleteBackupsRequest".into()
+    }
+}
+/// The settings of a backup policy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPolicySpec {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "2")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// A volume's name must match one of these patterns, unless there are none.
+    #[prost(string, repeated, tag = "3")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The conditions on the labels of its volumes. A policy needs patterns or a selector.
+    #[prost(string, optional, tag = "4")]
+    pub selector: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether its volumes are snapshotted at the same instant.
+    #[prost(bool, tag = "5")]
+    pub group: bool,
+    /// When it runs, in the syntax of a snapshot policy.
+    #[prost(string, tag = "6")]
+    pub schedule: ::prost::alloc::string::String,
+    /// Which backups of each volume it retains. Without any rule, it retains all.
+    #[prost(message, optional, tag = "7")]
+    pub keep: ::core::option::Option<Retention>,
+    /// How many of its snapshots of each volume stay in the cluster. One always does.
+    #[prost(uint32, tag = "8")]
+    pub keep_local: u32,
+    /// The name of the hook that runs before the snapshot.
+    #[prost(string, optional, tag = "9")]
+    pub freeze: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the hook that runs after the snapshot.
+    #[prost(string, optional, tag = "10")]
+    pub thaw: ::core::option::Option<::prost::alloc::string::String>,
+    /// How long each of these hooks may run. The default is a minute.
+    #[prost(uint64, optional, tag = "11")]
+    pub hook_timeout_ms: ::core::option::Option<u64>,
+    /// When the newest backup of each volume is tested.
+    #[prost(string, optional, tag = "12")]
+    pub drill_schedule: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the hook that checks the restored volume in a drill.
+    #[prost(string, optional, tag = "13")]
+    pub drill_command: ::core::option::Option<::prost::alloc::string::String>,
+    /// How long that hook may run. The default is an hour.
+    #[prost(uint64, optional, tag = "14")]
+    pub drill_timeout_ms: ::core::option::Option<u64>,
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
+    #[prost(uint64, optional, tag = "15")]
+    pub bwlimit: ::core::option::Option<u64>,
+}
+impl ::prost::Name for BackupPolicySpec {
+    const NAME: &'static str = "BackupPolicySpec";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPolicySpec".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPolicySpec".into()
+    }
+}
+/// A policy that backs up volumes on a schedule.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupPolicy {
+    /// Its settings.
+    #[prost(message, optional, tag = "1")]
+    pub spec: ::core::option::Option<BackupPolicySpec>,
+    /// The volumes that it selects now.
+    #[prost(message, repeated, tag = "2")]
+    pub selected: ::prost::alloc::vec::Vec<SelectedVolume>,
+    /// When it last ran, if ever.
+    #[prost(uint64, tag = "3")]
+    pub last_run_ms: u64,
+    /// When it runs next.
+    #[prost(uint64, optional, tag = "4")]
+    pub next_run_ms: ::core::option::Option<u64>,
+    /// Whether any of its backups is overdue.
+    #[prost(bool, tag = "5")]
+    pub overdue: bool,
+    /// Whether any of its drills is overdue.
+    #[prost(bool, tag = "6")]
+    pub drill_overdue: bool,
+}
+impl ::prost::Name for BackupPolicy {
+    const NAME: &'static str = "BackupPolicy";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPolicy".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPolicy".into()
+    }
+}
+/// A volume of a backup policy, with its results in the policy's repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SelectedVolume {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Its newest backup.
+    #[prost(message, optional, tag = "2")]
+    pub backup: ::core::option::Option<VolumeBackup>,
+    /// Why its latest backup failed, if it did.
+    #[prost(string, optional, tag = "3")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// Its latest drill.
+    #[prost(message, optional, tag = "4")]
+    pub drill: ::core::option::Option<Drill>,
+}
+impl ::prost::Name for SelectedVolume {
+    const NAME: &'static str = "SelectedVolume";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SelectedVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SelectedVolume".into()
+    }
+}
+/// Request of the `SetBackupPolicy` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetBackupPolicyRequest {
+    /// The settings.
+    #[prost(message, optional, tag = "1")]
+    pub spec: ::core::option::Option<BackupPolicySpec>,
+    /// Whether a policy with this name may exist. The new retention then applies to its backups.
+    #[prost(bool, tag = "2")]
+    pub replace: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetBackupPolicyRequest {
+    const NAME: &'static str = "SetBackupPolicyRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetBackupPolicyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetBackupPolicyRequest".into()
+    }
+}
+/// Everything that deletes or overwrites data by itself.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Review {
+    /// When the metadata was restored, if all of it has been paused since.
+    #[prost(uint64, optional, tag = "1")]
+    pub paused_since_ms: ::core::option::Option<u64>,
+    /// The objects to review.
+    #[prost(message, repeated, tag = "2")]
+    pub items: ::prost::alloc::vec::Vec<ReviewItem>,
+}
+impl ::prost::Name for Review {
+    const NAME: &'static str = "Review";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Review".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Review".into()
+    }
+}
+/// An object that an administrator should review after a restore of the metadata.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReviewItem {
+    /// Its kind and its name, such as `backup policy vms`.
+    #[prost(string, tag = "1")]
+    pub object: ::prost::alloc::string::String,
+    /// Its effect while the cluster is not paused.
+    #[prost(string, tag = "2")]
+    pub effect: ::prost::alloc::string::String,
+    /// The command that shows or changes this.
+    #[prost(string, tag = "3")]
+    pub command: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ReviewItem {
+    const NAME: &'static str = "ReviewItem";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReviewItem".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReviewItem".into()
+    }
+}
+/// Request of the `ResumeCluster` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResumeClusterRequest {
+    /// Volumes that an interrupted restore has left on hold, and that guests may use as they are.
+    #[prost(string, repeated, tag = "1")]
+    pub release: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ResumeClusterRequest {
+    const NAME: &'static str = "ResumeClusterRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ResumeClusterRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ResumeClusterRequest".into()
+    }
+}
+/// How well backups protect a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CoverageState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A policy selects it, and it has a backup.
+    Protected = 1,
+    /// A policy selects it, but it has no intact backup yet.
+    Waiting = 2,
+    /// A policy selects it, but a backup has failed or is overdue.
+    Behind = 3,
+    /// No policy selects it. It may have earlier or manual backups.
+    Unprotected = 4,
+    /// No policy can select it, for example because it is a standby or a cold volume.
+    Exempt = 5,
+    /// It was deleted, or belongs to another cluster. Restore it by the id of its backup, because its name may be reused.
+    Absent = 6,
+}
+impl CoverageState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COVERAGE_STATE_UNSPECIFIED",
+            Self::Protected => "COVERAGE_STATE_PROTECTED",
+            Self::Waiting => "COVERAGE_STATE_WAITING",
+            Self::Behind => "COVERAGE_STATE_BEHIND",
+            Self::Unprotected => "COVERAGE_STATE_UNPROTECTED",
+            Self::Exempt => "COVERAGE_STATE_EXEMPT",
+            Self::Absent => "COVERAGE_STATE_ABSENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COVERAGE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "COVERAGE_STATE_PROTECTED" => Some(Self::Protected),
+            "COVERAGE_STATE_WAITING" => Some(Self::Waiting),
+            "COVERAGE_STATE_BEHIND" => Some(Self::Behind),
+            "COVERAGE_STATE_UNPROTECTED" => Some(Self::Unprotected),
+            "COVERAGE_STATE_EXEMPT" => Some(Self::Exempt),
+            "COVERAGE_STATE_ABSENT" => Some(Self::Absent),
+            _ => None,
+        }
+    }
+}
+/// Totals of one kind of operation over some period.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationTotals {
+    /// Number of completed operations, including failed ones.
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// Bytes that the successful operations transferred.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Number of failed operations.
+    #[prost(uint64, tag = "3")]
+    pub errors: u64,
+    /// Sum of the latencies, in nanoseconds.
+    #[prost(uint64, tag = "4")]
+    pub latency_ns: u64,
+    /// Number of operations in each bucket of `api::telemetry::LATENCY_BOUNDS_US`, followed by the number of slower
+    /// ones. The counts are not cumulative, and trailing zeroes may be omitted.
+    #[prost(uint64, repeated, tag = "5")]
+    pub buckets: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for OperationTotals {
+    const NAME: &'static str = "OperationTotals";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.OperationTotals".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.OperationTotals".into()
+    }
+}
+/// Totals of the I/O on a volume or a drive over some period.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IoTotals {
+    /// Length of the period, in milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub period_ms: u64,
+    /// Reads.
+    #[prost(message, optional, tag = "2")]
+    pub read: ::core::option::Option<OperationTotals>,
+    /// Writes.
+    #[prost(message, optional, tag = "3")]
+    pub write: ::core::option::Option<OperationTotals>,
+    /// Flushes.
+    #[prost(message, optional, tag = "4")]
+    pub flush: ::core::option::Option<OperationTotals>,
+}
+impl ::prost::Name for IoTotals {
+    const NAME: &'static str = "IoTotals";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.IoTotals".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.IoTotals".into()
+    }
+}
+/// A node's periodic report. blockd sends one every two seconds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeReport {
+    /// The node's wall clock when it sent the report, in Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub wall_ms: u64,
+    /// The volumes and snapshots on which this node's guests had requests since the previous report.
+    #[prost(message, repeated, tag = "2")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeActivity>,
+    /// The mounted drives.
+    #[prost(message, repeated, tag = "3")]
+    pub drives: ::prost::alloc::vec::Vec<DriveActivity>,
+    /// The connections to each other node.
+    #[prost(message, repeated, tag = "4")]
+    pub links: ::prost::alloc::vec::Vec<LinkActivity>,
+    /// The space that each volume occupies on this node. Unset if it has not changed since the previous report.
+    #[prost(message, optional, tag = "5")]
+    pub space: ::core::option::Option<SpaceReport>,
+    /// When the node's certificate expires, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub certificate_expires_ms: u64,
+    /// The `host:port` at which the node serves its metrics over HTTPS. Empty if it does not.
+    #[prost(string, tag = "7")]
+    pub metrics_address: ::prost::alloc::string::String,
+    /// The CPU time that blockd used since the previous report, in cores.
+    #[prost(double, tag = "8")]
+    pub cpu_cores: f64,
+    /// blockd's resident memory in bytes.
+    #[prost(uint64, tag = "9")]
+    pub memory_bytes: u64,
+    /// The `host:port` at which the node serves NBD over TCP, or empty.
+    #[prost(string, tag = "10")]
+    pub nbd_address: ::prost::alloc::string::String,
+    /// The state of its read cache.
+    #[prost(message, optional, tag = "200")]
+    pub cache: ::core::option::Option<CacheStats>,
+    /// Its shards, by index.
+    #[prost(message, repeated, tag = "210")]
+    pub shards: ::prost::alloc::vec::Vec<ShardActivity>,
+    /// The number of shards that it would run after a restart.
+    #[prost(uint32, tag = "211")]
+    pub shards_after_restart: u32,
+}
+impl ::prost::Name for NodeReport {
+    const NAME: &'static str = "NodeReport";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.NodeReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.NodeReport".into()
+    }
+}
+/// One of the threads that serve a node's drives and volumes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardActivity {
+    /// The CPU time that the thread used since the previous report, in cores.
+    #[prost(double, tag = "1")]
+    pub cpu_cores: f64,
+    /// The ids of its drives.
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub drives: ::prost::alloc::vec::Vec<u64>,
+    /// The number of volumes and snapshots that clients have open on it.
+    #[prost(uint32, tag = "3")]
+    pub volume_count: u32,
+    /// The names of the first 32 of them, in alphabetical order.
+    #[prost(string, repeated, tag = "4")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShardActivity {
+    const NAME: &'static str = "ShardActivity";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShardActivity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShardActivity".into()
+    }
+}
+/// Response of the `Report` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportResponse {
+    /// If true, the leader has no `space` from this node, and the next report should include it.
+    #[prost(bool, tag = "1")]
+    pub needs_space: bool,
+    /// The cluster setting `remote_nbd`.
+    #[prost(bool, tag = "2")]
+    pub remote_nbd: bool,
+    /// The node's drives.
+    #[prost(message, repeated, tag = "185")]
+    pub drives: ::prost::alloc::vec::Vec<DriveRecord>,
+    /// The settings of the read cache. Without them, the node keeps its current ones.
+    #[prost(message, optional, tag = "200")]
+    pub cache: ::core::option::Option<CacheSettings>,
+}
+impl ::prost::Name for ReportResponse {
+    const NAME: &'static str = "ReportResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReportResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReportResponse".into()
+    }
+}
+/// The cluster's record of a drive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DriveRecord {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Name of its pool.
+    #[prost(string, tag = "2")]
+    pub pool: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DriveRecord {
+    const NAME: &'static str = "DriveRecord";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveRecord".into()
+    }
+}
+/// The guests' requests to one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeActivity {
+    /// Name of the volume, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The completed requests.
+    #[prost(message, optional, tag = "2")]
+    pub io: ::core::option::Option<IoTotals>,
+    /// Number of requests in flight.
+    #[prost(uint32, tag = "3")]
+    pub in_flight: u32,
+    /// Age of the oldest request in flight, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub oldest_request_ms: u64,
+}
+impl ::prost::Name for VolumeActivity {
+    const NAME: &'static str = "VolumeActivity";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeActivity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeActivity".into()
+    }
+}
+/// The operations that blockd submitted to one drive, including those of background work.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DriveActivity {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// The operations since the previous report.
+    #[prost(message, optional, tag = "2")]
+    pub io: ::core::option::Option<IoTotals>,
+    /// The operations of about the last minute.
+    #[prost(message, optional, tag = "3")]
+    pub recent: ::core::option::Option<IoTotals>,
+    /// The device's own health data. Unset if there is none.
+    #[prost(message, optional, tag = "4")]
+    pub health: ::core::option::Option<DeviceHealth>,
+}
+impl ::prost::Name for DriveActivity {
+    const NAME: &'static str = "DriveActivity";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveActivity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveActivity".into()
+    }
+}
+/// A device's self-assessment (SMART). A field is unset if the device does not provide it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeviceHealth {
+    /// Model name.
+    #[prost(string, tag = "1")]
+    pub model: ::prost::alloc::string::String,
+    /// Serial number.
+    #[prost(string, tag = "2")]
+    pub serial: ::prost::alloc::string::String,
+    /// False if the device predicts its own failure.
+    #[prost(bool, optional, tag = "3")]
+    pub passed: ::core::option::Option<bool>,
+    /// The part of the rated endurance that is used up. It can exceed 1.
+    #[prost(double, optional, tag = "4")]
+    pub wear_ratio: ::core::option::Option<f64>,
+    /// Number of unrecoverable media errors in the device's life.
+    #[prost(uint64, optional, tag = "5")]
+    pub media_errors: ::core::option::Option<u64>,
+    /// Temperature in degrees Celsius.
+    #[prost(double, optional, tag = "6")]
+    pub temperature_celsius: ::core::option::Option<f64>,
+    /// When the values were read, in Unix milliseconds.
+    #[prost(uint64, tag = "7")]
+    pub read_ms: u64,
+    /// When `media_errors` was last seen to increase, in Unix milliseconds.
+    #[prost(uint64, optional, tag = "8")]
+    pub media_errors_rose_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for DeviceHealth {
+    const NAME: &'static str = "DeviceHealth";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeviceHealth".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeviceHealth".into()
+    }
+}
+/// The replication traffic between a node and one peer.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct LinkActivity {
+    /// Id of the peer.
+    #[prost(uint32, tag = "1")]
+    pub peer: u32,
+    /// Whether the node has a working connection to the peer.
+    #[prost(bool, tag = "2")]
+    pub connected: bool,
+    /// The shortest round trip that TCP has measured in the last five minutes, in seconds. Unset without a connection.
+    #[prost(double, optional, tag = "3")]
+    pub round_trip_seconds: ::core::option::Option<f64>,
+    /// Bytes per second sent since the previous report.
+    #[prost(double, tag = "4")]
+    pub sent_bytes_per_second: f64,
+    /// Bytes per second received since the previous report.
+    #[prost(double, tag = "5")]
+    pub received_bytes_per_second: f64,
+}
+impl ::prost::Name for LinkActivity {
+    const NAME: &'static str = "LinkActivity";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LinkActivity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LinkActivity".into()
+    }
+}
+/// The space in use on the serving drives of a node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SpaceReport {
+    /// The drives that were counted.
+    #[prost(uint64, repeated, tag = "1")]
+    pub drives: ::prost::alloc::vec::Vec<u64>,
+    /// Allocated bytes by branch id, including snapshots. Branches without data are omitted.
+    #[prost(map = "uint64, uint64", tag = "2")]
+    pub branches: ::std::collections::HashMap<u64, u64>,
+}
+impl ::prost::Name for SpaceReport {
+    const NAME: &'static str = "SpaceReport";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SpaceReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SpaceReport".into()
+    }
+}
+/// Request of the `Examinations` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExaminationsRequest {}
+impl ::prost::Name for ExaminationsRequest {
+    const NAME: &'static str = "ExaminationsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExaminationsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExaminationsRequest".into()
+    }
+}
+/// The leader's request that a node examine itself, or grow one of its drives.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExaminationOrder {
+    /// Identifies the order in the result.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The subjects of the examination.
+    #[prost(message, optional, tag = "2")]
+    pub request: ::core::option::Option<ExamineRequest>,
+    /// If set, the node grows a drive instead.
+    #[prost(message, optional, tag = "3")]
+    pub growth: ::core::option::Option<GrowthOrder>,
+    /// If set, the node carries out this order instead.
+    #[prost(message, optional, tag = "4")]
+    pub host: ::core::option::Option<HostOrder>,
+}
+impl ::prost::Name for ExaminationOrder {
+    const NAME: &'static str = "ExaminationOrder";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExaminationOrder".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExaminationOrder".into()
+    }
+}
+/// The leader's request that a node add the unused space of a device to its drive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GrowthOrder {
+    /// Id of the whole drive.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// As in `GrowDriveRequest`.
+    #[prost(string, tag = "2")]
+    pub force: ::prost::alloc::string::String,
+    /// Only check whether the drive could grow.
+    #[prost(bool, tag = "3")]
+    pub check_only: bool,
+}
+impl ::prost::Name for GrowthOrder {
+    const NAME: &'static str = "GrowthOrder";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GrowthOrder".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GrowthOrder".into()
+    }
+}
+/// Response of the `GrowDrive` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DriveGrowth {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// The capacity in bytes that the drive has now.
+    #[prost(uint64, tag = "2")]
+    pub capacity: u64,
+    /// The capacity in bytes that this call has added. It is 0 if the drive already used all of its device.
+    #[prost(uint64, tag = "3")]
+    pub added: u64,
+}
+impl ::prost::Name for DriveGrowth {
+    const NAME: &'static str = "DriveGrowth";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveGrowth".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveGrowth".into()
+    }
+}
+/// Request of the `Examine` call. The nodes always report their problems.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExamineRequest {
+    /// If true, each node tests its network path to every other node. This takes up to four seconds.
+    #[prost(bool, tag = "1")]
+    pub links: bool,
+    /// If true, each node times a few reads from each of its drives.
+    #[prost(bool, tag = "2")]
+    pub drives: bool,
+    /// If not empty, the nodes report their statistics of this volume.
+    #[prost(string, tag = "3")]
+    pub volume: ::prost::alloc::string::String,
+    /// If true, the nodes send their recent log lines and their metrics pages.
+    #[prost(bool, tag = "4")]
+    pub logs: bool,
+}
+impl ::prost::Name for ExamineRequest {
+    const NAME: &'static str = "ExamineRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExamineRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExamineRequest".into()
+    }
+}
+/// Response of the `Examine` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Examination {
+    /// One entry per node that has responded in time, by node id.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeExamination>,
+}
+impl ::prost::Name for Examination {
+    const NAME: &'static str = "Examination";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Examination".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Examination".into()
+    }
+}
+/// The result of an examination on one node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeExamination {
+    /// The id of the order.
+    #[prost(uint64, tag = "1")]
+    pub order: u64,
+    /// Node id. The leader sets it.
+    #[prost(uint32, tag = "2")]
+    pub node: u32,
+    /// One human-readable line per problem that the node knows of.
+    #[prost(string, repeated, tag = "3")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// One entry per other node.
+    #[prost(message, repeated, tag = "4")]
+    pub links: ::prost::alloc::vec::Vec<LinkProbe>,
+    /// One entry per serving drive.
+    #[prost(message, repeated, tag = "5")]
+    pub drives: ::prost::alloc::vec::Vec<DriveProbe>,
+    /// The requests to the volume since it was attached here. Unset if it is not attached here.
+    #[prost(message, optional, tag = "6")]
+    pub volume: ::core::option::Option<VolumeActivity>,
+    /// The same for about the last minute.
+    #[prost(message, optional, tag = "7")]
+    pub volume_recent: ::core::option::Option<IoTotals>,
+    /// How long a message waited for the data path's event loop, in seconds.
+    #[prost(double, tag = "8")]
+    pub event_loop_delay_seconds: f64,
+    /// The most recent log lines.
+    #[prost(string, tag = "9")]
+    pub log: ::prost::alloc::string::String,
+    /// The node's `/metrics` page.
+    #[prost(string, tag = "10")]
+    pub metrics: ::prost::alloc::string::String,
+    /// An estimate of the memory that the tables and block maps need when the node's drives are full, in bytes.
+    #[prost(uint64, tag = "13")]
+    pub memory_needed_bytes: u64,
+    /// The memory of the host in bytes, or 0 if unknown.
+    #[prost(uint64, tag = "23")]
+    pub host_memory_bytes: u64,
+    /// The result of an order to grow a drive. `Examine` never sets it.
+    #[prost(message, optional, tag = "33")]
+    pub growth: ::core::option::Option<DriveGrowth>,
+    /// Why such an order has failed.
+    #[prost(message, optional, tag = "43")]
+    pub growth_failure: ::core::option::Option<ErrorDetail>,
+    /// The result of a `HostOrder`. `Examine` never sets it.
+    #[prost(message, optional, tag = "53")]
+    pub host: ::core::option::Option<HostReply>,
+}
+impl ::prost::Name for NodeExamination {
+    const NAME: &'static str = "NodeExamination";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.NodeExamination".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.NodeExamination".into()
+    }
+}
+/// A test of the path from one node to the data port of another.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LinkProbe {
+    /// Id of the peer.
+    #[prost(uint32, tag = "1")]
+    pub peer: u32,
+    /// The peer's data address, as `host:port`.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// Why an exchange over a new connection with small packets failed. Empty if it succeeded.
+    #[prost(string, tag = "3")]
+    pub small_error: ::prost::alloc::string::String,
+    /// The same for packets of the full size.
+    #[prost(string, tag = "4")]
+    pub large_error: ::prost::alloc::string::String,
+    /// The MTU of the route to the peer in bytes, or 0 if unknown.
+    #[prost(uint32, tag = "5")]
+    pub mtu: u32,
+    /// The shortest round trip of a small message, in seconds. Unset if the exchange failed.
+    #[prost(double, optional, tag = "6")]
+    pub round_trip_seconds: ::core::option::Option<f64>,
+    /// Whether datagrams from the peer arrived during the test. A failed connection does not reveal which
+    /// direction is broken, but this does.
+    #[prost(bool, tag = "7")]
+    pub received_datagrams: bool,
+}
+impl ::prost::Name for LinkProbe {
+    const NAME: &'static str = "LinkProbe";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LinkProbe".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LinkProbe".into()
+    }
+}
+/// A test of one drive.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DriveProbe {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// The median latency of 4 KiB reads, in seconds. Unset if the test failed.
+    #[prost(double, optional, tag = "2")]
+    pub read_seconds: ::core::option::Option<f64>,
+    /// Why the test failed, such as a timeout. Empty if it succeeded.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DriveProbe {
+    const NAME: &'static str = "DriveProbe";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveProbe".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveProbe".into()
+    }
+}
+/// Asks for the cause of the cluster's problems.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiagnoseRequest {
+    /// Judges only the path of this volume, and estimates its latency by stage.
+    #[prost(string, optional, tag = "1")]
+    pub volume: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for DiagnoseRequest {
+    const NAME: &'static str = "DiagnoseRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DiagnoseRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DiagnoseRequest".into()
+    }
+}
+/// The result for one area.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AreaCheck {
+    /// The area.
+    #[prost(enumeration = "Area", tag = "1")]
+    pub area: i32,
+    /// The worst result in the area.
+    #[prost(enumeration = "Grade", tag = "2")]
+    pub result: i32,
+    /// A summary of the measurements, if the area could be checked.
+    #[prost(string, optional, tag = "3")]
+    pub details: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for AreaCheck {
+    const NAME: &'static str = "AreaCheck";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AreaCheck".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AreaCheck".into()
+    }
+}
+/// One problem.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Finding {
+    /// A code that `blockctl explain` knows, such as `NODE_DOWN`.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    /// The area of the problem.
+    #[prost(enumeration = "Area", tag = "2")]
+    pub area: i32,
+    /// Either a warning or an error.
+    #[prost(enumeration = "Grade", tag = "3")]
+    pub severity: i32,
+    /// The problem and its object, in one sentence without a full stop.
+    #[prost(string, tag = "4")]
+    pub summary: ::prost::alloc::string::String,
+    /// The observations that lead to the summary. May be empty.
+    #[prost(string, tag = "5")]
+    pub cause: ::prost::alloc::string::String,
+    /// How to remove the problem.
+    #[prost(string, tag = "6")]
+    pub remedy: ::prost::alloc::string::String,
+    /// The next command to run.
+    #[prost(string, tag = "7")]
+    pub next_command: ::prost::alloc::string::String,
+    /// The host on which to run the command, if that matters.
+    #[prost(string, optional, tag = "8")]
+    pub next_host: ::core::option::Option<::prost::alloc::string::String>,
+    /// Identifies the problem while its texts change, such as `NODE_DOWN/node03`. It is unique within a response.
+    #[prost(string, tag = "9")]
+    pub key: ::prost::alloc::string::String,
+    /// The key of the root cause, if this problem is a consequence of another one.
+    #[prost(string, optional, tag = "10")]
+    pub caused_by: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the problem began, in Unix milliseconds, if known.
+    #[prost(uint64, optional, tag = "11")]
+    pub since_ms: ::core::option::Option<u64>,
+    /// What blockd does by itself, and when. May be empty.
+    #[prost(string, tag = "12")]
+    pub plan: ::prost::alloc::string::String,
+    /// The remedy in a form that a program can offer.
+    #[prost(message, optional, tag = "13")]
+    pub repair: ::core::option::Option<Repair>,
+}
+impl ::prost::Name for Finding {
+    const NAME: &'static str = "Finding";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Finding".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Finding".into()
+    }
+}
+/// The operation that removes a problem. The names are those of the problem's objects, and may be empty.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Repair {
+    /// The operation.
+    #[prost(enumeration = "RepairKind", tag = "1")]
+    pub kind: i32,
+    /// The name of a node.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// The id of a drive, in hexadecimal.
+    #[prost(string, tag = "3")]
+    pub drive: ::prost::alloc::string::String,
+    /// The name of a volume.
+    #[prost(string, tag = "4")]
+    pub volume: ::prost::alloc::string::String,
+    /// The name of a repository.
+    #[prost(string, tag = "5")]
+    pub repository: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Repair {
+    const NAME: &'static str = "Repair";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Repair".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Repair".into()
+    }
+}
+/// The replicas of a volume on one drive.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PathDrive {
+    /// Name of the drive's node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Id of the drive.
+    #[prost(uint64, tag = "2")]
+    pub drive: u64,
+    /// The reason why some of the replicas are not in sync. Unset if all are.
+    #[prost(string, optional, tag = "3")]
+    pub fault: ::core::option::Option<::prost::alloc::string::String>,
+    /// The round trip from the guest's node. Unset for that node itself.
+    #[prost(double, optional, tag = "4")]
+    pub round_trip_seconds: ::core::option::Option<f64>,
+    /// The latency of test reads from the drive.
+    #[prost(double, optional, tag = "5")]
+    pub test_read_seconds: ::core::option::Option<f64>,
+}
+impl ::prost::Name for PathDrive {
+    const NAME: &'static str = "PathDrive";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PathDrive".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PathDrive".into()
+    }
+}
+/// The mean latency of a volume's requests of one kind in the last minute, and an estimate of its parts.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PathLatency {
+    /// The kind of request on which the guest has spent the most time.
+    #[prost(enumeration = "Operation", tag = "1")]
+    pub operation: i32,
+    /// The number of these requests.
+    #[prost(uint64, tag = "2")]
+    pub requests: u64,
+    /// Their mean latency.
+    #[prost(double, tag = "3")]
+    pub total_seconds: f64,
+    /// The parts of that latency.
+    #[prost(message, repeated, tag = "4")]
+    pub stages: ::prost::alloc::vec::Vec<StageLatency>,
+    /// The largest part.
+    #[prost(enumeration = "Stage", tag = "5")]
+    pub dominant: i32,
+}
+impl ::prost::Name for PathLatency {
+    const NAME: &'static str = "PathLatency";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PathLatency".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PathLatency".into()
+    }
+}
+/// One part of a request's latency.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StageLatency {
+    /// The stage.
+    #[prost(enumeration = "Stage", tag = "1")]
+    pub stage: i32,
+    /// The estimated time in the stage.
+    #[prost(double, tag = "2")]
+    pub seconds: f64,
+    /// The node, link or drive that determines the time.
+    #[prost(string, tag = "3")]
+    pub place: ::prost::alloc::string::String,
+}
+impl ::prost::Name for StageLatency {
+    const NAME: &'static str = "StageLatency";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StageLatency".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StageLatency".into()
+    }
+}
+/// A problem that a health check has found.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthCheck {
+    /// Severity.
+    #[prost(enumeration = "Health", tag = "1")]
+    pub health: i32,
+    /// Stable identifier of the check, such as `NODE_DOWN`.
+    #[prost(string, tag = "2")]
+    pub code: ::prost::alloc::string::String,
+    /// Human-readable description.
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+    /// When the problem began, in Unix milliseconds, if known.
+    #[prost(uint64, optional, tag = "4")]
+    pub since_ms: ::core::option::Option<u64>,
+    /// The automatic recovery in progress, or the remedy for the operator.
+    #[prost(string, tag = "5")]
+    pub action: ::prost::alloc::string::String,
+}
+impl ::prost::Name for HealthCheck {
+    const NAME: &'static str = "HealthCheck";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HealthCheck".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HealthCheck".into()
+    }
+}
+/// Request of the `Status` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StatusRequest {}
+impl ::prost::Name for StatusRequest {
+    const NAME: &'static str = "StatusRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StatusRequest".into()
+    }
+}
+/// Health and capacity of the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClusterStatus {
+    /// The highest severity among `checks`.
+    #[prost(enumeration = "Health", tag = "1")]
+    pub health: i32,
+    /// A short form of each of `problems`, in the same order.
+    #[prost(message, repeated, tag = "2")]
+    pub checks: ::prost::alloc::vec::Vec<HealthCheck>,
+    /// Current problems. Each cause is followed by its consequences.
+    #[prost(message, repeated, tag = "380")]
+    pub problems: ::prost::alloc::vec::Vec<Finding>,
+    /// The voters and the standbys.
+    #[prost(message, repeated, tag = "150")]
+    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
+    /// Whether all data would survive and stay writable after the loss of any one node.
+    #[prost(bool, tag = "3")]
+    pub survives_one_node: bool,
+    /// Cluster id, 16 bytes, big-endian.
+    #[prost(bytes = "vec", tag = "4")]
+    pub cluster: ::prost::alloc::vec::Vec<u8>,
+    /// Cluster name.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    /// The Raft group as the leader sees it.
+    #[prost(message, optional, tag = "6")]
+    pub metad: ::core::option::Option<MetadInfo>,
+    /// Number of nodes.
+    #[prost(uint32, tag = "7")]
+    pub nodes: u32,
+    /// Number of nodes that are up.
+    #[prost(uint32, tag = "8")]
+    pub nodes_up: u32,
+    /// Number of drives.
+    #[prost(uint32, tag = "9")]
+    pub drives: u32,
+    /// Number of drives that are up.
+    #[prost(uint32, tag = "10")]
+    pub drives_up: u32,
+    /// Number of volumes.
+    #[prost(uint32, tag = "11")]
+    pub volumes: u32,
+    /// Number of volumes that are not healthy.
+    #[prost(uint32, tag = "12")]
+    pub volumes_unhealthy: u32,
+    /// Raw capacity of the drives in bytes.
+    #[prost(uint64, tag = "13")]
+    pub capacity: u64,
+    /// Allocated space on the drives in bytes.
+    #[prost(uint64, tag = "14")]
+    pub used: u64,
+    /// Sum of the sizes of all volumes in bytes.
+    #[prost(uint64, tag = "15")]
+    pub provisioned: u64,
+    /// An upper bound on the bytes that resyncs have left. It omits those that wait for a drive to return.
+    #[prost(uint64, tag = "16")]
+    pub resync_left: u64,
+    /// Recent resync throughput in bytes per second.
+    #[prost(uint64, tag = "17")]
+    pub resync_rate: u64,
+    /// The setting `rebuild_pace`.
+    #[prost(enumeration = "RebuildPace", tag = "330")]
+    pub rebuild_pace: i32,
+    /// The share of the time in which resyncs copy, in percent.
+    #[prost(uint32, tag = "31")]
+    pub rebuild_share_percent: u32,
+}
+impl ::prost::Name for ClusterStatus {
+    const NAME: &'static str = "ClusterStatus";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ClusterStatus".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ClusterStatus".into()
+    }
+}
+/// Request of the `Sample` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SampleRequest {}
+impl ::prost::Name for SampleRequest {
+    const NAME: &'static str = "SampleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SampleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SampleRequest".into()
+    }
+}
+/// The state of the cluster and its current I/O.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClusterSample {
+    /// When the sample was taken, in Unix milliseconds on the leader's clock.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    /// Health and totals.
+    #[prost(message, optional, tag = "2")]
+    pub status: ::core::option::Option<ClusterStatus>,
+    /// Raw and usable capacity.
+    #[prost(message, optional, tag = "3")]
+    pub capacity: ::core::option::Option<CapacitySummary>,
+    /// The requests of all guests.
+    #[prost(message, optional, tag = "4")]
+    pub io: ::core::option::Option<IoRates>,
+    /// All nodes, by id.
+    #[prost(message, repeated, tag = "5")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeSample>,
+    /// All drives.
+    #[prost(message, repeated, tag = "6")]
+    pub drives: ::prost::alloc::vec::Vec<DriveSample>,
+    /// The volumes and snapshots that have requests, by name. Idle ones are omitted.
+    #[prost(message, repeated, tag = "7")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeSample>,
+    /// The running jobs and the most recently finished ones.
+    #[prost(message, repeated, tag = "8")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+    /// The sequence number of the latest event.
+    #[prost(uint64, tag = "9")]
+    pub last_event: u64,
+    /// All metads, by id.
+    #[prost(message, repeated, tag = "10")]
+    pub metads: ::prost::alloc::vec::Vec<MetadSample>,
+    /// When a snapshot last failed, in Unix milliseconds. Unset if the event log has no such failure.
+    #[prost(uint64, optional, tag = "11")]
+    pub snapshot_failed_ms: ::core::option::Option<u64>,
+    /// The pools. Empty if the cluster has only the default pool.
+    #[prost(message, repeated, tag = "185")]
+    pub pools: ::prost::alloc::vec::Vec<Pool>,
+    /// The records from which the metrics of backups, standbys and tiers are computed.
+    #[prost(message, repeated, tag = "200")]
+    pub records: ::prost::alloc::vec::Vec<Record>,
+}
+impl ::prost::Name for ClusterSample {
+    const NAME: &'static str = "ClusterSample";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ClusterSample".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ClusterSample".into()
+    }
+}
+/// Rates and latencies of I/O. A latency is 0 if there was no such operation.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct IoRates {
+    /// Reads per second.
+    #[prost(double, tag = "1")]
+    pub read_iops: f64,
+    /// Writes per second.
+    #[prost(double, tag = "2")]
+    pub write_iops: f64,
+    /// Flushes per second.
+    #[prost(double, tag = "3")]
+    pub flush_iops: f64,
+    /// Bytes read per second.
+    #[prost(double, tag = "4")]
+    pub read_bytes_per_second: f64,
+    /// Bytes written per second.
+    #[prost(double, tag = "5")]
+    pub write_bytes_per_second: f64,
+    /// Mean latency of reads, in seconds.
+    #[prost(double, tag = "6")]
+    pub read_latency_seconds: f64,
+    /// Mean latency of writes, in seconds.
+    #[prost(double, tag = "7")]
+    pub write_latency_seconds: f64,
+    /// Mean latency of flushes, in seconds.
+    #[prost(double, tag = "8")]
+    pub flush_latency_seconds: f64,
+    /// The 99th percentile of the latency of all operations, in seconds, estimated from a histogram.
+    #[prost(double, tag = "9")]
+    pub p99_latency_seconds: f64,
+    /// Failed operations per second.
+    #[prost(double, tag = "10")]
+    pub errors_per_second: f64,
+}
+impl ::prost::Name for IoRates {
+    const NAME: &'static str = "IoRates";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.IoRates".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.IoRates".into()
+    }
+}
+/// A node and its measurements.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeSample {
+    /// The node.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<Node>,
+    /// Whether the node has reported in the last few seconds. If not, only `metrics_address` may be set below.
+    #[prost(bool, tag = "2")]
+    pub reporting: bool,
+    /// The requests of the guests on this node.
+    #[prost(message, optional, tag = "3")]
+    pub io: ::core::option::Option<IoRates>,
+    /// The connections to the other nodes.
+    #[prost(message, repeated, tag = "4")]
+    pub links: ::prost::alloc::vec::Vec<LinkActivity>,
+    /// How far the node's clock is ahead of the leader's, in milliseconds.
+    #[prost(sint64, tag = "5")]
+    pub clock_offset_ms: i64,
+    /// As in `NodeReport`.
+    #[prost(uint64, tag = "6")]
+    pub certificate_expires_ms: u64,
+    /// As in `NodeReport`.
+    #[prost(string, tag = "7")]
+    pub metrics_address: ::prost::alloc::string::String,
+    /// As in `NodeReport`.
+    #[prost(double, tag = "8")]
+    pub cpu_cores: f64,
+    /// As in `NodeReport`.
+    #[prost(uint64, tag = "9")]
+    pub memory_bytes: u64,
+    /// The state of its read cache.
+    #[prost(message, optional, tag = "200")]
+    pub cache: ::core::option::Option<CacheStats>,
+    /// As in `NodeReport`.
+    #[prost(message, repeated, tag = "210")]
+    pub shards: ::prost::alloc::vec::Vec<ShardActivity>,
+    /// As in `NodeReport`.
+    #[prost(uint32, tag = "211")]
+    pub shards_after_restart: u32,
+}
+impl ::prost::Name for NodeSample {
+    const NAME: &'static str = "NodeSample";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.NodeSample".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.NodeSample".into()
+    }
+}
+/// A drive and its measurements. The measurements are unset while its node does not report them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DriveSample {
+    /// The drive.
+    #[prost(message, optional, tag = "1")]
+    pub drive: ::core::option::Option<Drive>,
+    /// The operations of the last two seconds.
+    #[prost(message, optional, tag = "2")]
+    pub io: ::core::option::Option<IoRates>,
+    /// The operations of about the last minute.
+    #[prost(message, optional, tag = "3")]
+    pub recent: ::core::option::Option<IoRates>,
+    /// The device's own health data.
+    #[prost(message, optional, tag = "4")]
+    pub health: ::core::option::Option<DeviceHealth>,
+}
+impl ::prost::Name for DriveSample {
+    const NAME: &'static str = "DriveSample";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveSample".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveSample".into()
+    }
+}
+/// The current I/O of a volume, summed over the nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeSample {
+    /// Name of the volume, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Names of the nodes on which the requests were made.
+    #[prost(string, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The requests of the last two seconds.
+    #[prost(message, optional, tag = "3")]
+    pub io: ::core::option::Option<IoRates>,
+    /// Number of requests in flight.
+    #[prost(uint32, tag = "4")]
+    pub in_flight: u32,
+    /// Age of the oldest request in flight, in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub oldest_request_ms: u64,
+}
+impl ::prost::Name for VolumeSample {
+    const NAME: &'static str = "VolumeSample";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeSample".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeSample".into()
+    }
+}
+/// A metad as the leader sees it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadSample {
+    /// The metad.
+    #[prost(message, optional, tag = "1")]
+    pub metad: ::core::option::Option<EnrolledMetad>,
+    /// Whether it has contacted the leader in the last 15 seconds.
+    #[prost(bool, tag = "2")]
+    pub up: bool,
+    /// As in `MetadInfo`. Empty if the leader has not learned it.
+    #[prost(string, tag = "3")]
+    pub dashboard: ::prost::alloc::string::String,
+    /// When its certificate expires, in Unix milliseconds, or 0 if the leader has not learned it.
+    #[prost(uint64, tag = "4")]
+    pub certificate_expires_ms: u64,
+}
+impl ::prost::Name for MetadSample {
+    const NAME: &'static str = "MetadSample";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MetadSample".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MetadSample".into()
+    }
+}
+/// The report of `blockctl doctor`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Diagnosis {
+    /// Whether there are no findings.
+    #[prost(bool, tag = "1")]
+    pub ok: bool,
+    /// The root cause of the worst problem, which is also the first finding.
+    #[prost(message, optional, tag = "2")]
+    pub verdict: ::core::option::Option<Finding>,
+    /// The result for each area.
+    #[prost(message, repeated, tag = "3")]
+    pub checks: ::prost::alloc::vec::Vec<AreaCheck>,
+    /// The problems, with causes before their symptoms.
+    #[prost(message, repeated, tag = "4")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
+    /// The problems that do not concern the volume of the request.
+    #[prost(message, repeated, tag = "5")]
+    pub elsewhere: ::prost::alloc::vec::Vec<Finding>,
+    /// One sentence for each check that could not be made.
+    #[prost(string, repeated, tag = "6")]
+    pub not_checked: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The path of the volume, if the request names one.
+    #[prost(message, optional, tag = "7")]
+    pub volume: ::core::option::Option<VolumePath>,
+}
+impl ::prost::Name for Diagnosis {
+    const NAME: &'static str = "Diagnosis";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Diagnosis".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Diagnosis".into()
+    }
+}
+/// The way from a volume's guest to its drives.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumePath {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// State of the volume. It is unknown without a leader.
+    #[prost(enumeration = "VolumeState", tag = "2")]
+    pub state: i32,
+    /// The node of the guest, if the volume is attached.
+    #[prost(string, optional, tag = "3")]
+    pub attached_on: ::core::option::Option<::prost::alloc::string::String>,
+    /// The drives that hold replicas, by node name.
+    #[prost(message, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<PathDrive>,
+    /// The latency, if the guest has made requests in the last minute.
+    #[prost(message, optional, tag = "5")]
+    pub latency: ::core::option::Option<PathLatency>,
+}
+impl ::prost::Name for VolumePath {
+    const NAME: &'static str = "VolumePath";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumePath".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumePath".into()
+    }
+}
+/// A part of the cluster that a diagnosis covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Area {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The metads and their leader.
+    Quorum = 1,
+    /// The blockd daemons.
+    Nodes = 2,
+    /// The releases of the daemons.
+    Versions = 3,
+    /// The clocks of the hosts.
+    Clocks = 4,
+    /// The expiry of certificates and API tokens.
+    Certificates = 5,
+    /// The network between the nodes.
+    Links = 6,
+    /// The state and the latency of the drives.
+    Drives = 7,
+    /// The free space.
+    Capacity = 8,
+    /// The requests of guests.
+    Attachments = 9,
+    /// The redundancy of the volumes.
+    Volumes = 10,
+}
+impl Area {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "AREA_UNSPECIFIED",
+            Self::Quorum => "AREA_QUORUM",
+            Self::Nodes => "AREA_NODES",
+            Self::Versions => "AREA_VERSIONS",
+            Self::Clocks => "AREA_CLOCKS",
+            Self::Certificates => "AREA_CERTIFICATES",
+            Self::Links => "AREA_LINKS",
+            Self::Drives => "AREA_DRIVES",
+            Self::Capacity => "AREA_CAPACITY",
+            Self::Attachments => "AREA_ATTACHMENTS",
+            Self::Volumes => "AREA_VOLUMES",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "AREA_UNSPECIFIED" => Some(Self::Unspecified),
+            "AREA_QUORUM" => Some(Self::Quorum),
+            "AREA_NODES" => Some(Self::Nodes),
+            "AREA_VERSIONS" => Some(Self::Versions),
+            "AREA_CLOCKS" => Some(Self::Clocks),
+            "AREA_CERTIFICATES" => Some(Self::Certificates),
+            "AREA_LINKS" => Some(Self::Links),
+            "AREA_DRIVES" => Some(Self::Drives),
+            "AREA_CAPACITY" => Some(Self::Capacity),
+            "AREA_ATTACHMENTS" => Some(Self::Attachments),
+            "AREA_VOLUMES" => Some(Self::Volumes),
+            _ => None,
+        }
+    }
+}
+/// The result of a check, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Grade {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// No problem was found.
+    Ok = 1,
+    /// The check could not be made.
+    Unknown = 2,
+    /// There is a problem, but not on the path of the volume.
+    Elsewhere = 3,
+    /// A problem needs attention soon.
+    Warning = 4,
+    /// A problem needs attention now.
+    Error = 5,
+}
+impl Grade {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "GRADE_UNSPECIFIED",
+            Self::Ok => "GRADE_OK",
+            Self::Unknown => "GRADE_UNKNOWN",
+            Self::Elsewhere => "GRADE_ELSEWHERE",
+            Self::Warning => "GRADE_WARNING",
+            Self::Error => "GRADE_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GRADE_UNSPECIFIED" => Some(Self::Unspecified),
+            "GRADE_OK" => Some(Self::Ok),
+            "GRADE_UNKNOWN" => Some(Self::Unknown),
+            "GRADE_ELSEWHERE" => Some(Self::Elsewhere),
+            "GRADE_WARNING" => Some(Self::Warning),
+            "GRADE_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+/// The operations that a `Repair` can ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RepairKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// No single call helps. The operator follows the finding's `remedy` and `next_command`.
+    Manual = 1,
+    /// Join another host.
+    AddHost = 2,
+    /// Add a drive to `node`, or to any node if that is empty.
+    AddDrive = 3,
+    /// Replace `drive` on `node`.
+    ReplaceDrive = 4,
+    /// Grow `drive` on `node`.
+    GrowDrive = 5,
+    /// Balance the replicas over the drives.
+    Balance = 6,
+    /// End the maintenance of `node`.
+    EndMaintenance = 7,
+    /// Correct the address or the credentials of `repository`.
+    EditRepository = 8,
+    /// Back up `volume`, or the metadata if that is empty, to `repository`.
+    BackUp = 9,
+    /// Verify `volume`, and repair the replicas that differ.
+    RepairVolume = 10,
+    /// Review the automatic deletions, and resume them.
+    ReviewDeletions = 11,
+    /// Export the key of the backups of the metadata.
+    ExportMetadataKey = 12,
+    /// Look at the state of the keys on each metad.
+    ShowKeys = 13,
+    /// Look at the jobs.
+    ShowJobs = 14,
+}
+impl RepairKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REPAIR_KIND_UNSPECIFIED",
+            Self::Manual => "REPAIR_KIND_MANUAL",
+            Self::AddHost => "REPAIR_KIND_ADD_HOST",
+            Self::AddDrive => "REPAIR_KIND_ADD_DRIVE",
+            Self::ReplaceDrive => "REPAIR_KIND_REPLACE_DRIVE",
+            Self::GrowDrive => "REPAIR_KIND_GROW_DRIVE",
+            Self::Balance => "REPAIR_KIND_BALANCE",
+            Self::EndMaintenance => "REPAIR_KIND_END_MAINTENANCE",
+            Self::EditRepository => "REPAIR_KIND_EDIT_REPOSITORY",
+            Self::BackUp => "REPAIR_KIND_BACK_UP",
+            Self::RepairVolume => "REPAIR_KIND_REPAIR_VOLUME",
+            Self::ReviewDeletions => "REPAIR_KIND_REVIEW_DELETIONS",
+            Self::ExportMetadataKey => "REPAIR_KIND_EXPORT_METADATA_KEY",
+            Self::ShowKeys => "REPAIR_KIND_SHOW_KEYS",
+            Self::ShowJobs => "REPAIR_KIND_SHOW_JOBS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REPAIR_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "REPAIR_KIND_MANUAL" => Some(Self::Manual),
+            "REPAIR_KIND_ADD_HOST" => Some(Self::AddHost),
+            "REPAIR_KIND_ADD_DRIVE" => Some(Self::AddDrive),
+            "REPAIR_KIND_REPLACE_DRIVE" => Some(Self::ReplaceDrive),
+            "REPAIR_KIND_GROW_DRIVE" => Some(Self::GrowDrive),
+            "REPAIR_KIND_BALANCE" => Some(Self::Balance),
+            "REPAIR_KIND_END_MAINTENANCE" => Some(Self::EndMaintenance),
+            "REPAIR_KIND_EDIT_REPOSITORY" => Some(Self::EditRepository),
+            "REPAIR_KIND_BACK_UP" => Some(Self::BackUp),
+            "REPAIR_KIND_REPAIR_VOLUME" => Some(Self::RepairVolume),
+            "REPAIR_KIND_REVIEW_DELETIONS" => Some(Self::ReviewDeletions),
+            "REPAIR_KIND_EXPORT_METADATA_KEY" => Some(Self::ExportMetadataKey),
+            "REPAIR_KIND_SHOW_KEYS" => Some(Self::ShowKeys),
+            "REPAIR_KIND_SHOW_JOBS" => Some(Self::ShowJobs),
+            _ => None,
+        }
+    }
+}
+/// The kinds of a guest's requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Operation {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Requests that read.
+    Reads = 1,
+    /// Requests that write.
+    Writes = 2,
+    /// Requests that make earlier writes durable.
+    Flushes = 3,
+}
+impl Operation {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OPERATION_UNSPECIFIED",
+            Self::Reads => "OPERATION_READS",
+            Self::Writes => "OPERATION_WRITES",
+            Self::Flushes => "OPERATION_FLUSHES",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OPERATION_UNSPECIFIED" => Some(Self::Unspecified),
+            "OPERATION_READS" => Some(Self::Reads),
+            "OPERATION_WRITES" => Some(Self::Writes),
+            "OPERATION_FLUSHES" => Some(Self::Flushes),
+            _ => None,
+        }
+    }
+}
+/// A place where a request spends time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Stage {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The wait for blockd's data thread.
+    EventLoop = 1,
+    /// The round trip to a replica's node.
+    Network = 2,
+    /// The access to a drive.
+    Drive = 3,
+    /// The rest, which is mostly the wait behind other requests.
+    Queueing = 4,
+}
+impl Stage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STAGE_UNSPECIFIED",
+            Self::EventLoop => "STAGE_EVENT_LOOP",
+            Self::Network => "STAGE_NETWORK",
+            Self::Drive => "STAGE_DRIVE",
+            Self::Queueing => "STAGE_QUEUEING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STAGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STAGE_EVENT_LOOP" => Some(Self::EventLoop),
+            "STAGE_NETWORK" => Some(Self::Network),
+            "STAGE_DRIVE" => Some(Self::Drive),
+            "STAGE_QUEUEING" => Some(Self::Queueing),
+            _ => None,
+        }
+    }
+}
+/// Severity of a health check, or the overall health of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Health {
+    /// Not set.
+    Unspecified = 0,
+    /// No problems.
+    Ok = 1,
+    /// A problem needs attention.
+    Warn = 2,
+    /// A serious problem needs immediate attention.
+    Err = 3,
+}
+impl Health {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HEALTH_UNSPECIFIED",
+            Self::Ok => "HEALTH_OK",
+            Self::Warn => "HEALTH_WARN",
+            Self::Err => "HEALTH_ERR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HEALTH_UNSPECIFIED" => Some(Self::Unspecified),
+            "HEALTH_OK" => Some(Self::Ok),
+            "HEALTH_WARN" => Some(Self::Warn),
+            "HEALTH_ERR" => Some(Self::Err),
+            _ => None,
+        }
+    }
+}
+/// A list of standbys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Standbys {
+    /// The standbys, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub standbys: ::prost::alloc::vec::Vec<Standby>,
+    /// How the standbys of each repository are kept current.
+    #[prost(message, repeated, tag = "2")]
+    pub sources: ::prost::alloc::vec::Vec<StandbySource>,
+}
+impl ::prost::Name for Standbys {
+    const NAME: &'static str = "Standbys";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standbys".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standbys".into()
+    }
+}
+/// A volume that follows the backups of another cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Standby {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The repository with those backups.
+    #[prost(string, tag = "2")]
+    pub repository: ::prost::alloc::string::String,
+    /// Its state.
+    #[prost(enumeration = "StandbyState", tag = "3")]
+    pub state: i32,
+    /// The age of its data in milliseconds. Before the first update, the time since it was added.
+    #[prost(uint64, tag = "4")]
+    pub lag_ms: u64,
+    /// The lag above which the cluster warns.
+    #[prost(uint64, tag = "5")]
+    pub max_lag_ms: u64,
+    /// The id of the backup that it holds.
+    #[prost(string, optional, tag = "6")]
+    pub backup: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the cluster that made that backup.
+    #[prost(string, optional, tag = "7")]
+    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why the latest update failed, if it did.
+    #[prost(string, optional, tag = "8")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the other cluster took the snapshot of that backup.
+    #[prost(uint64, optional, tag = "9")]
+    pub taken_ms: ::core::option::Option<u64>,
+    /// When the standby had that backup completely.
+    #[prost(uint64, optional, tag = "10")]
+    pub synced_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Standby {
+    const NAME: &'static str = "Standby";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standby".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standby".into()
+    }
+}
+/// How the standbys of one repository are kept current.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbySource {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// A new volume in the repository gets a standby if its name matches one of these.
+    #[prost(string, repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes that get none, because their standby was removed or promoted.
+    #[prost(string, repeated, tag = "3")]
+    pub excluded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How often the repository is checked for new backups.
+    #[prost(uint64, tag = "4")]
+    pub interval_ms: u64,
+}
+impl ::prost::Name for StandbySource {
+    const NAME: &'static str = "StandbySource";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbySource".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbySource".into()
+    }
+}
+/// Request of the `AddStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddStandbysRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// Names of volumes, or patterns with `*` and `?`.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
+    /// The call is refused if it selects any other existing volume.
+    #[prost(string, repeated, tag = "3")]
+    pub replace: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The lag above which the cluster warns. The default is 45 minutes.
+    #[prost(uint64, optional, tag = "4")]
+    pub max_lag_ms: ::core::option::Option<u64>,
+    /// How often the repository is checked for new backups. The default is a minute.
+    #[prost(uint64, optional, tag = "5")]
+    pub interval_ms: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AddStandbysRequest {
+    const NAME: &'static str = "AddStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddStandbysRequest".into()
+    }
+}
+/// Request of the `SyncStandbys` and `RemoveStandbys` calls.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StandbysRequest {
+    const NAME: &'static str = "StandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbysRequest".into()
+    }
+}
+/// Request of the `PromoteStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteStandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether to do without the repository. The other cluster then remains the owner of the backups.
+    #[prost(bool, tag = "2")]
+    pub offline: bool,
+    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
+    #[prost(bool, tag = "3")]
+    pub latest: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for PromoteStandbysRequest {
+    const NAME: &'static str = "PromoteStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PromoteStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PromoteStandbysRequest".into()
+    }
+}
+/// A list of tiers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tiers {
+    /// The tiers that have been set up, from hot to cold.
+    #[prost(message, repeated, tag = "1")]
+    pub tiers: ::prost::alloc::vec::Vec<Tier>,
+}
+impl ::prost::Name for Tiers {
+    const NAME: &'static str = "Tiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tiers".into()
+    }
+}
+/// A tier and its contents.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tier {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository.
+    #[prost(string, tag = "2")]
+    pub location: ::prost::alloc::string::String,
+    /// Number of its volumes.
+    #[prost(uint64, tag = "3")]
+    pub volumes: u64,
+    /// The data of those volumes, counting one copy.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The limit on that data.
+    #[prost(uint64, optional, tag = "5")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, tag = "6")]
+    pub cost_per_gb: f64,
+    /// The price of its data for one month.
+    #[prost(double, tag = "7")]
+    pub cost_per_month: f64,
+}
+impl ::prost::Name for Tier {
+    const NAME: &'static str = "Tier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tier".into()
+    }
+}
+/// The tiers of the volumes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeTiers {
+    /// The volumes, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeTier>,
+}
+impl ::prost::Name for VolumeTiers {
+    const NAME: &'static str = "VolumeTiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTiers".into()
+    }
+}
+/// The tier of one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeTier {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Its tier, unless its pool belongs to none.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Its pool.
+    #[prost(string, tag = "3")]
+    pub pool: ::prost::alloc::string::String,
+    /// The space that one copy occupies, or had occupied before the volume went cold.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The state of its cold copy, if it has one.
+    #[prost(enumeration = "ColdState", tag = "5")]
+    pub cold_state: i32,
+    /// When a guest last attached or detached, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub last_used_ms: u64,
+    /// Whether it is attached now.
+    #[prost(bool, tag = "7")]
+    pub attached: bool,
+}
+impl ::prost::Name for VolumeTier {
+    const NAME: &'static str = "VolumeTier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTier".into()
+    }
+}
+/// Request of the `SetTier` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository. A new tier needs this.
+    #[prost(string, optional, tag = "2")]
+    pub location: ::core::option::Option<::prost::alloc::string::String>,
+    /// The amount of data above which no volume is moved into the tier, or 0 for no limit.
+    #[prost(uint64, optional, tag = "3")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, optional, tag = "4")]
+    pub cost_per_gb: ::core::option::Option<f64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetTierRequest {
+    const NAME: &'static str = "SetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetTierRequest".into()
+    }
+}
+/// Request of the `UnsetTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnsetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for UnsetTierRequest {
+    const NAME: &'static str = "UnsetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.UnsetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.UnsetTierRequest".into()
+    }
+}
+/// Request of the `MoveToTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveToTierRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its new tier.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for MoveToTierRequest {
+    const NAME: &'static str = "MoveToTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MoveToTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MoveToTierRequest".into()
+    }
+}
+/// Request of the `RecallVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecallVolumeRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether to restore nothing. The volume keeps what it holds locally, and its backups are unpinned.
+    #[prost(bool, tag = "2")]
+    pub abandon: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether to leave out the snapshots whose backups are damaged, instead of failing.
+    #[prost(bool, tag = "4")]
+    pub skip_damaged: bool,
+}
+impl ::prost::Name for RecallVolumeRequest {
+    const NAME: &'static str = "RecallVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecallVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecallVolumeRequest".into()
+    }
+}
+/// A list of lifecycle rules.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRules {
+    /// The rules, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<LifecycleRule>,
+}
+impl ::prost::Name for LifecycleRules {
+    const NAME: &'static str = "LifecycleRules";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRules".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRules".into()
+    }
+}
+/// A rule that moves or deletes the objects which meet all its conditions.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRule {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its action. If several rules select an object, the one that goes furthest wins.
+    #[prost(enumeration = "LifecycleAction", tag = "2")]
+    pub action: i32,
+    /// Whether it is applied.
+    #[prost(bool, tag = "3")]
+    pub enabled: bool,
+    /// Whether it selects snapshots instead of volumes.
+    #[prost(bool, tag = "4")]
+    pub snapshots: bool,
+    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
+    #[prost(string, optional, tag = "5")]
+    pub pattern: ::core::option::Option<::prost::alloc::string::String>,
+    /// The conditions on the object's labels.
+    #[prost(string, optional, tag = "6")]
+    pub selector: ::core::option::Option<::prost::alloc::string::String>,
+    /// The tier in which a volume must be.
+    #[prost(enumeration = "TierLevel", tag = "7")]
+    pub from: i32,
+    /// The least time since a volume was used, or since a snapshot was taken.
+    #[prost(uint64, optional, tag = "8")]
+    pub min_age_ms: ::core::option::Option<u64>,
+    /// The least space that one replica of a volume occupies, or the least size of a snapshot.
+    #[prost(uint64, optional, tag = "9")]
+    pub min_bytes: ::core::option::Option<u64>,
+    /// A volume must have been attached less often than this per day.
+    #[prost(double, optional, tag = "10")]
+    pub max_accesses_per_day: ::core::option::Option<f64>,
+}
+impl ::prost::Name for LifecycleRule {
+    const NAME: &'static str = "LifecycleRule";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRule".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRule".into()
+    }
+}
+/// Request of the `SetLifecycleRule` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetLifecycleRuleRequest {
+    /// The rule.
+    #[prost(message, optional, tag = "1")]
+    pub rule: ::core::option::Option<LifecycleRule>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetLifecycleRuleRequest {
+    const NAME: &'static str = "SetLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `EnableLifecycleRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnableLifecycleRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether it is to be applied.
+    #[prost(bool, tag = "2")]
+    pub enabled: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for EnableLifecycleRuleRequest {
+    const NAME: &'static str = "EnableLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `PlanLifecycle` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanLifecycleRequest {
+    /// Evaluate only this rule, even if it is disabled.
+    #[prost(string, optional, tag = "1")]
+    pub rule: ::core::option::Option<::prost::alloc::string::String>,
+    /// Evaluate the rules as if this time had passed without any use.
+    #[prost(uint64, tag = "2")]
+    pub later_ms: u64,
+}
+impl ::prost::Name for PlanLifecycleRequest {
+    const NAME: &'static str = "PlanLifecycleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanLifecycleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanLifecycleRequest".into()
+    }
+}
+/// The steps that the lifecycle rules require.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecyclePlan {
+    /// The steps.
+    #[prost(message, repeated, tag = "1")]
+    pub steps: ::prost::alloc::vec::Vec<LifecycleStep>,
+}
+impl ::prost::Name for LifecyclePlan {
+    const NAME: &'static str = "LifecyclePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecyclePlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecyclePlan".into()
+    }
+}
+/// The action that a rule requires for one object.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LifecycleStep {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub object: ::prost::alloc::string::String,
+    /// The id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume_id: u64,
+    /// Name of the rule.
+    #[prost(string, tag = "3")]
+    pub rule: ::prost::alloc::string::String,
+    /// The action.
+    #[prost(enumeration = "LifecycleAction", tag = "4")]
+    pub action: i32,
+    /// The object's age, in the sense of the rule.
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+    /// The object's size, in the sense of the rule.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// Why the step is not taken, if it is not.
+    #[prost(string, optional, tag = "7")]
+    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for LifecycleStep {
+    const NAME: &'static str = "LifecycleStep";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleStep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleStep".into()
+    }
+}
+/// The settings of all read caches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheConfig {
+    /// The limit on the memory of each cache. 0 turns the caches off.
+    #[prost(uint64, tag = "1")]
+    pub max_bytes: u64,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, tag = "2")]
+    pub max_entries: u64,
+    /// The limit on the age of an entry.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// The most bytes that are fetched ahead of a sequential reader.
+    #[prost(uint64, tag = "5")]
+    pub read_ahead_bytes: u64,
+    /// The Redis servers through which the caches share entries, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for CacheConfig {
+    const NAME: &'static str = "CacheConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheConfig".into()
+    }
+}
+/// Request of the `SetCache` call. The settings that it omits keep their values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetCacheRequest {
+    /// The limit on the memory of each cache: 0, or at least 1 MiB.
+    #[prost(uint64, optional, tag = "1")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, optional, tag = "2")]
+    pub max_entries: ::core::option::Option<u64>,
+    /// The limit on the age of an entry, at least a second.
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, optional, tag = "4")]
+    pub compress: ::core::option::Option<bool>,
+    /// The most bytes that are fetched ahead of a sequential reader, up to 16 MiB.
+    #[prost(uint64, optional, tag = "5")]
+    pub read_ahead_bytes: ::core::option::Option<u64>,
+    /// The Redis servers, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Their password, or the empty string for none.
+    #[prost(string, optional, tag = "7")]
+    pub redis_password: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether to stop using Redis, and to forget its password and the key of its entries.
+    #[prost(bool, tag = "8")]
+    pub no_redis: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "9")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetCacheRequest {
+    const NAME: &'static str = "SetCacheRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetCacheRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetCacheRequest".into()
+    }
+}
+/// Request of the `DeleteByRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteByRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub rule: ::prost::alloc::string::String,
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub object: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeleteByRuleRequest {
+    const NAME: &'static str = "DeleteByRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeleteByRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeleteByRuleRequest".into()
+    }
+}
+/// The state of a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StandbyState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Its data is within the allowed lag.
+    Current = 1,
+    /// Its data is older than the allowed lag.
+    Lagging = 2,
+    /// It has not received a backup yet.
+    Waiting = 3,
+    /// A newer backup is being copied into it.
+    Updating = 4,
+    /// Its latest update has failed.
+    Failed = 5,
+    /// It is becoming an ordinary volume.
+    Promoting = 6,
+}
+impl StandbyState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
+            Self::Current => "STANDBY_STATE_CURRENT",
+            Self::Lagging => "STANDBY_STATE_LAGGING",
+            Self::Waiting => "STANDBY_STATE_WAITING",
+            Self::Updating => "STANDBY_STATE_UPDATING",
+            Self::Failed => "STANDBY_STATE_FAILED",
+            Self::Promoting => "STANDBY_STATE_PROMOTING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STANDBY_STATE_CURRENT" => Some(Self::Current),
+            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
+            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
+            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
+            "STANDBY_STATE_FAILED" => Some(Self::Failed),
+            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
+            _ => None,
+        }
+    }
+}
+/// A tier of storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TierLevel {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The pool for volumes in active use.
+    Hot = 1,
+    /// A cheaper pool.
+    Warm = 2,
+    /// A backup repository.
+    Cold = 3,
+}
+impl TierLevel {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
+            Self::Hot => "TIER_LEVEL_HOT",
+            Self::Warm => "TIER_LEVEL_WARM",
+            Self::Cold => "TIER_LEVEL_COLD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
+            "TIER_LEVEL_HOT" => Some(Self::Hot),
+            "TIER_LEVEL_WARM" => Some(Self::Warm),
+            "TIER_LEVEL_COLD" => Some(Self::Cold),
+            _ => None,
+        }
+    }
+}
+/// Where the data of a volume with a cold copy is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ColdState {
+    /// The volume has no cold copy.
+    Unspecified = 0,
+    /// The cold copy is being made. All local data is intact.
+    Archiving = 1,
+    /// The cold copy is verified, and the local data is being freed.
+    Freeing = 2,
+    /// Only the repository has the data.
+    Cold = 3,
+    /// The cold copy is being restored.
+    Recalling = 4,
+    /// After a loss of metadata, a guest has used the volume although its data is in the repository.
+    Conflict = 5,
+}
+impl ColdState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COLD_STATE_UNSPECIFIED",
+            Self::Archiving => "COLD_STATE_ARCHIVING",
+            Self::Freeing => "COLD_STATE_FREEING",
+            Self::Cold => "COLD_STATE_COLD",
+            Self::Recalling => "COLD_STATE_RECALLING",
+            Self::Conflict => "COLD_STATE_CONFLICT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COLD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "COLD_STATE_ARCHIVING" => Some(Self::Archiving),
+            "COLD_STATE_FREEING" => Some(Self::Freeing),
+            "COLD_STATE_COLD" => Some(Self::Cold),
+            "COLD_STATE_RECALLING" => Some(Self::Recalling),
+            "COLD_STATE_CONFLICT" => Some(Self::Conflict),
+            _ => None,
+        }
+    }
+}
+/// The action of a lifecycle rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LifecycleAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Moves a volume to the hot tier.
+    MoveToHot = 1,
+    /// Moves a volume to the warm tier.
+    MoveToWarm = 2,
+    /// Moves a volume or a snapshot to the cold tier.
+    MoveToCold = 3,
+    /// Moves a volume to the trash, or deletes a snapshot.
+    Delete = 4,
+}
+impl LifecycleAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LIFECYCLE_ACTION_UNSPECIFIED",
+            Self::MoveToHot => "LIFECYCLE_ACTION_MOVE_TO_HOT",
+            Self::MoveToWarm => "LIFECYCLE_ACTION_MOVE_TO_WARM",
+            Self::MoveToCold => "LIFECYCLE_ACTION_MOVE_TO_COLD",
+            Self::Delete => "LIFECYCLE_ACTION_DELETE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LIFECYCLE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "LIFECYCLE_ACTION_MOVE_TO_HOT" => Some(Self::MoveToHot),
+            "LIFECYCLE_ACTION_MOVE_TO_WARM" => Some(Self::MoveToWarm),
+            "LIFECYCLE_ACTION_MOVE_TO_COLD" => Some(Self::MoveToCold),
+            "LIFECYCLE_ACTION_DELETE" => Some(Self::Delete),
+            _ => None,
+        }
+    }
+}
+/// A configuration file to apply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApplyConfigRequest {
+    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// Checks and lists the changes without making them.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
+    #[prost(bool, tag = "3")]
+    pub allow_moves: bool,
+    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
+    #[prost(bool, tag = "4")]
+    pub confirm: bool,
+}
+impl ::prost::Name for ApplyConfigRequest {
+    const NAME: &'static str = "ApplyConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ApplyConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ApplyConfigRequest".into()
+    }
+}
+/// The differences that were found between a configuration file and the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigChanges {
+    /// Whether the changes were only checked.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+    /// The changes, in the order in which they are made.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+}
+impl ::prost::Name for ConfigChanges {
+    const NAME: &'static str = "ConfigChanges";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChanges".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChanges".into()
+    }
+}
+/// One change, which is one call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigChange {
+    /// Whether the object is created or changed.
+    #[prost(enumeration = "ConfigAction", tag = "1")]
+    pub action: i32,
+    /// The kind of the object.
+    #[prost(enumeration = "ConfigKind", tag = "2")]
+    pub kind: i32,
+    /// Name of the object.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The line of its entry in the file, from 1.
+    #[prost(uint64, tag = "4")]
+    pub line: u64,
+    /// The values that change, such as `size 1GiB -> 2GiB`.
+    #[prost(string, repeated, tag = "5")]
+    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the change reduces the protection of data.
+    #[prost(bool, tag = "6")]
+    pub needs_confirmation: bool,
+    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
+    #[prost(bool, tag = "7")]
+    pub checked: bool,
+    /// The job that the change has started.
+    #[prost(uint64, optional, tag = "8")]
+    pub job: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ConfigChange {
+    const NAME: &'static str = "ConfigChange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChange".into()
+    }
+}
+/// Asks for the cluster's objects as a configuration file.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportConfigRequest {}
+impl ::prost::Name for ExportConfigRequest {
+    const NAME: &'static str = "ExportConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportConfigRequest".into()
+    }
+}
+/// A configuration file that describes the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportedConfig {
+    /// The text of the file, as YAML.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// The same contents as a JSON object.
+    #[prost(string, tag = "2")]
+    pub config: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ExportedConfig {
+    const NAME: &'static str = "ExportedConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportedConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportedConfig".into()
+    }
+}
+/// Request of the `ListMetads` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMetadsRequest {}
+impl ::prost::Name for ListMetadsRequest {
+    const NAME: &'static str = "ListMetadsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListMetadsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListMetadsRequest".into()
+    }
+}
+/// The enrolled metads.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Metads {
+    /// The voters and the standbys, by id.
+    #[prost(message, repeated, tag = "1")]
+    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
+}
+impl ::prost::Name for Metads {
+    const NAME: &'static str = "Metads";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Metads".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Metads".into()
+    }
+}
+/// Request of the `AddMetad` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddMetadRequest {
+    /// Id of an enrolled metad.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for AddMetadRequest {
+    const NAME: &'static str = "AddMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddMetadRequest".into()
+    }
+}
+/// Request of the `SetMetadAddresses` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetMetadAddressesRequest {
+    /// The id and the new address of each member that has moved.
+    #[prost(message, repeated, tag = "1")]
+    pub members: ::prost::alloc::vec::Vec<MetadMember>,
+}
+impl ::prost::Name for SetMetadAddressesRequest {
+    const NAME: &'static str = "SetMetadAddressesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetMetadAddressesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetMetadAddressesRequest".into()
+    }
+}
+/// Request of the `RemoveMetad` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveMetadRequest {
+    /// Id of the metad to remove.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// If true, the metad only leaves the Raft group and remains a standby.
+    #[prost(bool, tag = "130")]
+    pub demote: bool,
+}
+impl ::prost::Name for RemoveMetadRequest {
+    const NAME: &'static str = "RemoveMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemoveMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemoveMetadRequest".into()
+    }
+}
+/// The cluster settings.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Settings {
+    /// One entry per setting. docs/reference/configuration.md lists them.
+    #[prost(message, repeated, tag = "1")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+}
+impl ::prost::Name for Settings {
+    const NAME: &'static str = "Settings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Settings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Settings".into()
+    }
+}
+/// Request of the `GetConfig` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetConfigRequest {}
+impl ::prost::Name for GetConfigRequest {
+    const NAME: &'static str = "GetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GetConfigRequest".into()
+    }
+}
+/// Request of the `SetConfig` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetConfigRequest {
+    /// Name of the setting.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// New value, such as `20s` or `90`.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetConfigRequest {
+    const NAME: &'static str = "SetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetConfigRequest".into()
+    }
+}
+/// Request of the `ListEvents` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEventsRequest {
+    /// Return only events with a greater sequence number.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// Maximum number of events to return.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+impl ::prost::Name for ListEventsRequest {
+    const NAME: &'static str = "ListEventsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListEventsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListEventsRequest".into()
+    }
+}
+/// A range of the event log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Events {
+    /// The matching events.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+}
+impl ::prost::Name for Events {
+    const NAME: &'static str = "Events";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Events".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Events".into()
+    }
+}
+/// An entry of the cluster's event log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// Sequence number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Time on the leader's wall clock, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// How much attention it needs.
+    #[prost(enumeration = "Severity", tag = "303")]
+    pub severity: i32,
+    /// Type of the event.
+    #[prost(enumeration = "EventKind", tag = "304")]
+    pub kind: i32,
+    /// Human-readable description.
+    #[prost(string, tag = "5")]
+    pub text: ::prost::alloc::string::String,
+    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
+    #[prost(string, tag = "130")]
+    pub caller: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Event {
+    const NAME: &'static str = "Event";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Event".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Event".into()
+    }
+}
+/// Request of the `ListVersions` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListVersionsRequest {}
+impl ::prost::Name for ListVersionsRequest {
+    const NAME: &'static str = "ListVersionsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListVersionsRequest".into()
+    }
+}
+/// The cluster's feature level, and the daemons that determine it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Versions {
+    /// The feature level in force.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// Whether the setting `hold_level` is on.
+    #[prost(bool, tag = "2")]
+    pub hold: bool,
+    /// The highest level that all daemons with a known release support.
+    #[prost(uint32, tag = "3")]
+    pub supported: u32,
+    /// All metads, and all nodes that have ever registered.
+    #[prost(message, repeated, tag = "4")]
+    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
+}
+impl ::prost::Name for Versions {
+    const NAME: &'static str = "Versions";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Versions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Versions".into()
+    }
+}
+/// The release of one daemon.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DaemonVersion {
+    /// Its program.
+    #[prost(enumeration = "DaemonKind", tag = "301")]
+    pub kind: i32,
+    /// Node name or metad id.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the daemon is running and reachable.
+    #[prost(bool, tag = "3")]
+    pub up: bool,
+    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// The lowest feature level that the daemon supports.
+    #[prost(uint32, tag = "5")]
+    pub level_min: u32,
+    /// The highest feature level that the daemon supports.
+    #[prost(uint32, tag = "6")]
+    pub level_max: u32,
+}
+impl ::prost::Name for DaemonVersion {
+    const NAME: &'static str = "DaemonVersion";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DaemonVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DaemonVersion".into()
+    }
+}
+/// The effect of a change on its object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The object is new.
+    Create = 1,
+    /// The object exists already.
+    Change = 2,
+}
+impl ConfigAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
+            Self::Create => "CONFIG_ACTION_CREATE",
+            Self::Change => "CONFIG_ACTION_CHANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_ACTION_CREATE" => Some(Self::Create),
+            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
+            _ => None,
+        }
+    }
+}
+/// The kinds of objects in a configuration file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A pool of drives.
+    Pool = 1,
+    /// A snapshot policy.
+    Policy = 2,
+    /// A class.
+    Class = 3,
+    /// A project.
+    Project = 4,
+    /// A volume.
+    Volume = 5,
+    /// A storage tier.
+    Tier = 6,
+    /// The settings of the read caches.
+    Cache = 7,
+    /// A lifecycle rule.
+    Rule = 8,
+}
+impl ConfigKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
+            Self::Pool => "CONFIG_KIND_POOL",
+            Self::Policy => "CONFIG_KIND_POLICY",
+            Self::Class => "CONFIG_KIND_CLASS",
+            Self::Project => "CONFIG_KIND_PROJECT",
+            Self::Volume => "CONFIG_KIND_VOLUME",
+            Self::Tier => "CONFIG_KIND_TIER",
+            Self::Cache => "CONFIG_KIND_CACHE",
+            Self::Rule => "CONFIG_KIND_RULE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_KIND_POOL" => Some(Self::Pool),
+            "CONFIG_KIND_POLICY" => Some(Self::Policy),
+            "CONFIG_KIND_CLASS" => Some(Self::Class),
+            "CONFIG_KIND_PROJECT" => Some(Self::Project),
+            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
+            "CONFIG_KIND_TIER" => Some(Self::Tier),
+            "CONFIG_KIND_CACHE" => Some(Self::Cache),
+            "CONFIG_KIND_RULE" => Some(Self::Rule),
+            _ => None,
+        }
+    }
+}
+/// How much attention an event needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The event is part of normal operation.
+    Info = 1,
+    /// The event may need attention.
+    Warn = 2,
+    /// The event needs attention now.
+    Error = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Info => "SEVERITY_INFO",
+            Self::Warn => "SEVERITY_WARN",
+            Self::Error => "SEVERITY_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_INFO" => Some(Self::Info),
+            "SEVERITY_WARN" => Some(Self::Warn),
+            "SEVERITY_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+/// The program of a daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DaemonKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The storage daemon.
+    Blockd = 1,
+    /// The metadata daemon.
+    Metad = 2,
+}
+impl DaemonKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
+            Self::Blockd => "DAEMON_KIND_BLOCKD",
+            Self::Metad => "DAEMON_KIND_METAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
+            "DAEMON_KIND_METAD" => Some(Self::Metad),
+            _ => None,
+        }
     }
 }
 /// Request of the `AttachVhostUser` call.
@@ -13697,7 +13697,7 @@ impl ::prost::Name for SnapshotPart {
     }
 }
 words!(Callers);
-words!(AlertKind);
+words!(MetadRole);
 words!(Media);
 words!(FailureDomain);
 words!(RebuildPace);
@@ -13706,37 +13706,37 @@ words!(MountState);
 words!(SocketState);
 words!(Purpose);
 words!(EventKind);
-words!(CoverageState);
-words!(StandbyState);
-words!(WriteMode);
+words!(JobKind);
+words!(JobState);
 words!(HostAction);
-words!(Area);
-words!(Grade);
-words!(RepairKind);
-words!(Operation);
-words!(Stage);
-words!(ConfigAction);
-words!(ConfigKind);
-words!(LoginMethod);
-words!(FreezeState);
-words!(TierLevel);
-words!(ColdState);
-words!(LifecycleAction);
-words!(MetadRole);
-words!(RotationStep);
-words!(Health);
-words!(Severity);
 words!(NodeState);
-words!(DaemonKind);
 words!(ImpactKind);
 words!(DriveState);
+words!(LoginMethod);
+words!(RotationStep);
+words!(WriteMode);
+words!(FreezeState);
 words!(SessionKind);
 words!(SessionState);
 words!(VolumeState);
 words!(ReplicaState);
 words!(WaitFor);
-words!(JobKind);
-words!(JobState);
+words!(AlertKind);
+words!(CoverageState);
+words!(Area);
+words!(Grade);
+words!(RepairKind);
+words!(Operation);
+words!(Stage);
+words!(Health);
+words!(StandbyState);
+words!(TierLevel);
+words!(ColdState);
+words!(LifecycleAction);
+words!(ConfigAction);
+words!(ConfigKind);
+words!(Severity);
+words!(DaemonKind);
 words!(HistoryRange);
 words!(VolumeOrder);
 words!(VolumeFilter);

@@ -5,9 +5,9 @@
 //!
 //! | File | Caller and server | Purpose |
 //! | --- | --- | --- |
-//! | `cluster.proto` | Clients to metad | All administrative calls. The files that it imports have more messages |
+//! | `cluster.proto` | Clients to metad | All administrative calls. Their messages are in a file for each feature, such as `volumes.proto` |
 //! | `monitor.proto` | HTTP clients to metad | The overview, the history and searches |
-//! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
+//! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates. Also the messages for users and logins |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
 //! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
 //! | `node.proto` | blockd to metad | Registration, measurements, and `proto::control` messages as opaque bytes |

@@ -1,4 +1,959 @@
 /// Generated client implementations.
+pub mod local_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The calls that give a metad its cluster. metad serves them only on its local socket, and never forwards them.
+    #[derive(Debug, Clone)]
+    pub struct LocalServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl LocalServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> LocalServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LocalServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            LocalServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Creates a cluster and its certificate authority, with this metad as the only voter.
+        pub async fn init(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InitRequest>,
+        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Init", request.into_request()).await
+        }
+        /// Enrolls this metad as a standby. On an enrolled metad, it replaces a certificate that no longer works.
+        pub async fn join(
+            &mut self,
+            request: impl tonic::IntoRequest<super::JoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Join", request.into_request()).await
+        }
+        /// Restores a backup on a metad that has no cluster. The metads of the original cluster must never run
+        /// again.
+        pub async fn restore(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::BackupPart>,
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.LocalService/Restore",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.LocalService", "Restore"));
+            self.inner.client_streaming(req, path, codec).await
+        }
+        /// Like `Restore`, but without a backup: the metadata is rebuilt from the inventory that the drives report.
+        /// The cluster gets a new certificate authority, so each node must be enrolled again.
+        pub async fn recover_from_drives(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecoverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/RecoverFromDrives", request.into_request()).await
+        }
+        /// Like `ClusterService.Metad`, but also works before this metad has a cluster.
+        pub async fn metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Metad", request.into_request()).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod local_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with LocalServiceServer.
+    #[async_trait]
+    pub trait LocalService: std::marker::Send + std::marker::Sync + 'static {
+        /// Creates a cluster and its certificate authority, with this metad as the only voter.
+        async fn init(
+            &self,
+            request: tonic::Request<super::InitRequest>,
+        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status>;
+        /// Enrolls this metad as a standby. On an enrolled metad, it replaces a certificate that no longer works.
+        async fn join(
+            &self,
+            request: tonic::Request<super::JoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
+        /// Restores a backup on a metad that has no cluster. The metads of the original cluster must never run
+        /// again.
+        async fn restore(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::BackupPart>>,
+        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status>;
+        /// Like `Restore`, but without a backup: the metadata is rebuilt from the inventory that the drives report.
+        /// The cluster gets a new certificate authority, so each node must be enrolled again.
+        async fn recover_from_drives(
+            &self,
+            request: tonic::Request<super::RecoverRequest>,
+        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status>;
+        /// Like `ClusterService.Metad`, but also works before this metad has a cluster.
+        async fn metad(
+            &self,
+            request: tonic::Request<super::MetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status>;
+    }
+    /// The calls that give a metad its cluster. metad serves them only on its local socket, and never forwards them.
+    #[derive(Debug)]
+    pub struct LocalServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> LocalServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for LocalServiceServer<T>
+    where
+        T: LocalService,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/blockd.v1.LocalService/Init" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::init(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.LocalService/Join" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::join(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.LocalService/Restore" => {
+                    #[allow(non_camel_case_types)]
+                    struct RestoreSvc<T: LocalService>(pub Arc<T>);
+                    impl<
+                        T: LocalService,
+                    > tonic::server::ClientStreamingService<super::BackupPart>
+                    for RestoreSvc<T> {
+                        type Response = super::RestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::BackupPart>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LocalService>::restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RestoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blockd.v1.LocalService/RecoverFromDrives" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::recover_from_drives(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.LocalService/Metad" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::metad(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for LocalServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "blockd.v1.LocalService";
+    impl<T> tonic::server::NamedService for LocalServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod enrollment_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Issues the daemons' certificates. Only the leader handles requests.
+    #[derive(Debug, Clone)]
+    pub struct EnrollmentServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl EnrollmentServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> EnrollmentServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> EnrollmentServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            EnrollmentServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Exchanges a join token for a certificate. It is the only call that needs no client certificate. A retry
+        /// with the same token and key succeeds until the token expires.
+        pub async fn enroll(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EnrollRequest>,
+        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.EnrollmentService/Enroll", request.into_request()).await
+        }
+        /// Returns a new certificate if the caller needs one. Every daemon calls it every few seconds.
+        pub async fn renew(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewRequest>,
+        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.EnrollmentService/Renew", request.into_request()).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod enrollment_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServiceServer.
+    #[async_trait]
+    pub trait EnrollmentService: std::marker::Send + std::marker::Sync + 'static {
+        /// Exchanges a join token for a certificate. It is the only call that needs no client certificate. A retry
+        /// with the same token and key succeeds until the token expires.
+        async fn enroll(
+            &self,
+            request: tonic::Request<super::EnrollRequest>,
+        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
+        /// Returns a new certificate if the caller needs one. Every daemon calls it every few seconds.
+        async fn renew(
+            &self,
+            request: tonic::Request<super::RenewRequest>,
+        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
+    }
+    /// Issues the daemons' certificates. Only the leader handles requests.
+    #[derive(Debug)]
+    pub struct EnrollmentServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> EnrollmentServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrollmentServiceServer<T>
+    where
+        T: EnrollmentService,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/blockd.v1.EnrollmentService/Enroll" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as EnrollmentService>::enroll(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.EnrollmentService/Renew" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as EnrollmentService>::renew(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for EnrollmentServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "blockd.v1.EnrollmentService";
+    impl<T> tonic::server::NamedService for EnrollmentServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod blockd_admin_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Inspects and controls one blockd process.
+    #[derive(Debug, Clone)]
+    pub struct BlockdAdminClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl BlockdAdminClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> BlockdAdminClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> BlockdAdminClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            BlockdAdminClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the state of the node, its drives and its peer connections.
+        pub async fn status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BlockdStatusRequest>,
+        ) -> std::result::Result<tonic::Response<super::BlockdStatus>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Status", request.into_request()).await
+        }
+        /// Mounts a drive, optionally formatting it first. Returns when the drive is mounted or the mount has
+        /// failed. Supports dry runs as `ClusterService` does.
+        pub async fn add_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddDriveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AddDriveResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/AddDrive", request.into_request()).await
+        }
+        /// Lists the sessions that run in this process.
+        pub async fn sessions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BlockdSessionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::BlockdSessions>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Sessions", request.into_request()).await
+        }
+        /// Starts a clean shutdown, as SIGTERM does: the node stops accepting connections, drains and flushes its
+        /// sessions, returns its leases, marks its drives clean and exits.
+        pub async fn shutdown(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShutdownRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ShutdownResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Shutdown", request.into_request()).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod blockd_admin_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with BlockdAdminServer.
+    #[async_trait]
+    pub trait BlockdAdmin: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the state of the node, its drives and its peer connections.
+        async fn status(
+            &self,
+            request: tonic::Request<super::BlockdStatusRequest>,
+        ) -> std::result::Result<tonic::Response<super::BlockdStatus>, tonic::Status>;
+        /// Mounts a drive, optionally formatting it first. Returns when the drive is mounted or the mount has
+        /// failed. Supports dry runs as `ClusterService` does.
+        async fn add_drive(
+            &self,
+            request: tonic::Request<super::AddDriveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AddDriveResponse>,
+            tonic::Status,
+        >;
+        /// Lists the sessions that run in this process.
+        async fn sessions(
+            &self,
+            request: tonic::Request<super::BlockdSessionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::BlockdSessions>, tonic::Status>;
+        /// Starts a clean shutdown, as SIGTERM does: the node stops accepting connections, drains and flushes its
+        /// sessions, returns its leases, marks its drives clean and exits.
+        async fn shutdown(
+            &self,
+            request: tonic::Request<super::ShutdownRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ShutdownResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Inspects and controls one blockd process.
+    #[derive(Debug)]
+    pub struct BlockdAdminServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> BlockdAdminServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for BlockdAdminServer<T>
+    where
+        T: BlockdAdmin,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/blockd.v1.BlockdAdmin/Status" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::status(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.BlockdAdmin/AddDrive" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::add_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.BlockdAdmin/Sessions" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::sessions(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.BlockdAdmin/Shutdown" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::shutdown(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for BlockdAdminServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "blockd.v1.BlockdAdmin";
+    impl<T> tonic::server::NamedService for BlockdAdminServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
 pub mod cluster_service_client {
     #![allow(
         unused_variables,
@@ -4221,961 +5176,6 @@ pub mod cluster_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "blockd.v1.ClusterService";
     impl<T> tonic::server::NamedService for ClusterServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Generated client implementations.
-pub mod local_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// The calls that give a metad its cluster. metad serves them only on its local socket, and never forwards them.
-    #[derive(Debug, Clone)]
-    pub struct LocalServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl LocalServiceClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> LocalServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> LocalServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            LocalServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Creates a cluster and its certificate authority, with this metad as the only voter.
-        pub async fn init(
-            &mut self,
-            request: impl tonic::IntoRequest<super::InitRequest>,
-        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Init", request.into_request()).await
-        }
-        /// Enrolls this metad as a standby. On an enrolled metad, it replaces a certificate that no longer works.
-        pub async fn join(
-            &mut self,
-            request: impl tonic::IntoRequest<super::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Join", request.into_request()).await
-        }
-        /// Restores a backup on a metad that has no cluster. The metads of the original cluster must never run
-        /// again.
-        pub async fn restore(
-            &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::BackupPart>,
-        ) -> std::result::Result<
-            tonic::Response<super::RestoreResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.LocalService/Restore",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.LocalService", "Restore"));
-            self.inner.client_streaming(req, path, codec).await
-        }
-        /// Like `Restore`, but without a backup: the metadata is rebuilt from the inventory that the drives report.
-        /// The cluster gets a new certificate authority, so each node must be enrolled again.
-        pub async fn recover_from_drives(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RecoverRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RestoreResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/RecoverFromDrives", request.into_request()).await
-        }
-        /// Like `ClusterService.Metad`, but also works before this metad has a cluster.
-        pub async fn metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Metad", request.into_request()).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod local_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with LocalServiceServer.
-    #[async_trait]
-    pub trait LocalService: std::marker::Send + std::marker::Sync + 'static {
-        /// Creates a cluster and its certificate authority, with this metad as the only voter.
-        async fn init(
-            &self,
-            request: tonic::Request<super::InitRequest>,
-        ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status>;
-        /// Enrolls this metad as a standby. On an enrolled metad, it replaces a certificate that no longer works.
-        async fn join(
-            &self,
-            request: tonic::Request<super::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
-        /// Restores a backup on a metad that has no cluster. The metads of the original cluster must never run
-        /// again.
-        async fn restore(
-            &self,
-            request: tonic::Request<tonic::Streaming<super::BackupPart>>,
-        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status>;
-        /// Like `Restore`, but without a backup: the metadata is rebuilt from the inventory that the drives report.
-        /// The cluster gets a new certificate authority, so each node must be enrolled again.
-        async fn recover_from_drives(
-            &self,
-            request: tonic::Request<super::RecoverRequest>,
-        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status>;
-        /// Like `ClusterService.Metad`, but also works before this metad has a cluster.
-        async fn metad(
-            &self,
-            request: tonic::Request<super::MetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status>;
-    }
-    /// The calls that give a metad its cluster. metad serves them only on its local socket, and never forwards them.
-    #[derive(Debug)]
-    pub struct LocalServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> LocalServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for LocalServiceServer<T>
-    where
-        T: LocalService,
-        B: Body<Data = Bytes> + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/blockd.v1.LocalService/Init" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as LocalService>::init(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.LocalService/Join" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as LocalService>::join(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.LocalService/Restore" => {
-                    #[allow(non_camel_case_types)]
-                    struct RestoreSvc<T: LocalService>(pub Arc<T>);
-                    impl<
-                        T: LocalService,
-                    > tonic::server::ClientStreamingService<super::BackupPart>
-                    for RestoreSvc<T> {
-                        type Response = super::RestoreResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<tonic::Streaming<super::BackupPart>>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalService>::restore(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RestoreSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.client_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/blockd.v1.LocalService/RecoverFromDrives" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as LocalService>::recover_from_drives(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.LocalService/Metad" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as LocalService>::metad(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for LocalServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "blockd.v1.LocalService";
-    impl<T> tonic::server::NamedService for LocalServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Generated client implementations.
-pub mod enrollment_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Issues the daemons' certificates. Only the leader handles requests.
-    #[derive(Debug, Clone)]
-    pub struct EnrollmentServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl EnrollmentServiceClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> EnrollmentServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> EnrollmentServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            EnrollmentServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Exchanges a join token for a certificate. It is the only call that needs no client certificate. A retry
-        /// with the same token and key succeeds until the token expires.
-        pub async fn enroll(
-            &mut self,
-            request: impl tonic::IntoRequest<super::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.EnrollmentService/Enroll", request.into_request()).await
-        }
-        /// Returns a new certificate if the caller needs one. Every daemon calls it every few seconds.
-        pub async fn renew(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RenewRequest>,
-        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.EnrollmentService/Renew", request.into_request()).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod enrollment_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServiceServer.
-    #[async_trait]
-    pub trait EnrollmentService: std::marker::Send + std::marker::Sync + 'static {
-        /// Exchanges a join token for a certificate. It is the only call that needs no client certificate. A retry
-        /// with the same token and key succeeds until the token expires.
-        async fn enroll(
-            &self,
-            request: tonic::Request<super::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
-        /// Returns a new certificate if the caller needs one. Every daemon calls it every few seconds.
-        async fn renew(
-            &self,
-            request: tonic::Request<super::RenewRequest>,
-        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
-    }
-    /// Issues the daemons' certificates. Only the leader handles requests.
-    #[derive(Debug)]
-    pub struct EnrollmentServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> EnrollmentServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrollmentServiceServer<T>
-    where
-        T: EnrollmentService,
-        B: Body<Data = Bytes> + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/blockd.v1.EnrollmentService/Enroll" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as EnrollmentService>::enroll(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.EnrollmentService/Renew" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as EnrollmentService>::renew(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for EnrollmentServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "blockd.v1.EnrollmentService";
-    impl<T> tonic::server::NamedService for EnrollmentServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Generated client implementations.
-pub mod blockd_admin_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Inspects and controls one blockd process.
-    #[derive(Debug, Clone)]
-    pub struct BlockdAdminClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl BlockdAdminClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> BlockdAdminClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> BlockdAdminClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            BlockdAdminClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Returns the state of the node, its drives and its peer connections.
-        pub async fn status(
-            &mut self,
-            request: impl tonic::IntoRequest<super::BlockdStatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::BlockdStatus>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Status", request.into_request()).await
-        }
-        /// Mounts a drive, optionally formatting it first. Returns when the drive is mounted or the mount has
-        /// failed. Supports dry runs as `ClusterService` does.
-        pub async fn add_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddDriveRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AddDriveResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/AddDrive", request.into_request()).await
-        }
-        /// Lists the sessions that run in this process.
-        pub async fn sessions(
-            &mut self,
-            request: impl tonic::IntoRequest<super::BlockdSessionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::BlockdSessions>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Sessions", request.into_request()).await
-        }
-        /// Starts a clean shutdown, as SIGTERM does: the node stops accepting connections, drains and flushes its
-        /// sessions, returns its leases, marks its drives clean and exits.
-        pub async fn shutdown(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShutdownRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ShutdownResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Shutdown", request.into_request()).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod blockd_admin_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with BlockdAdminServer.
-    #[async_trait]
-    pub trait BlockdAdmin: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the state of the node, its drives and its peer connections.
-        async fn status(
-            &self,
-            request: tonic::Request<super::BlockdStatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::BlockdStatus>, tonic::Status>;
-        /// Mounts a drive, optionally formatting it first. Returns when the drive is mounted or the mount has
-        /// failed. Supports dry runs as `ClusterService` does.
-        async fn add_drive(
-            &self,
-            request: tonic::Request<super::AddDriveRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AddDriveResponse>,
-            tonic::Status,
-        >;
-        /// Lists the sessions that run in this process.
-        async fn sessions(
-            &self,
-            request: tonic::Request<super::BlockdSessionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::BlockdSessions>, tonic::Status>;
-        /// Starts a clean shutdown, as SIGTERM does: the node stops accepting connections, drains and flushes its
-        /// sessions, returns its leases, marks its drives clean and exits.
-        async fn shutdown(
-            &self,
-            request: tonic::Request<super::ShutdownRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ShutdownResponse>,
-            tonic::Status,
-        >;
-    }
-    /// Inspects and controls one blockd process.
-    #[derive(Debug)]
-    pub struct BlockdAdminServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> BlockdAdminServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for BlockdAdminServer<T>
-    where
-        T: BlockdAdmin,
-        B: Body<Data = Bytes> + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/blockd.v1.BlockdAdmin/Status" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as BlockdAdmin>::status(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.BlockdAdmin/AddDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as BlockdAdmin>::add_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.BlockdAdmin/Sessions" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as BlockdAdmin>::sessions(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.BlockdAdmin/Shutdown" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as BlockdAdmin>::shutdown(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for BlockdAdminServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "blockd.v1.BlockdAdmin";
-    impl<T> tonic::server::NamedService for BlockdAdminServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -1,4 +1,4 @@
-//! Converts the requests for projects, classes and properties. `catalog.proto` documents them.
+//! Converts the requests for projects, classes and properties. `projects.proto` documents them.
 
 use crate::rpc::convert::{refused, stored_keys, stored_labels};
 use api::v1;

@@ -1,4 +1,4 @@
-//! The calls for pools and for moving volumes. `pools.proto` documents them.
+//! The calls for pools and for moving volumes. `hosts.proto` documents them.
 
 use crate::monitoring::Usage;
 use crate::rpc::RpcResult;

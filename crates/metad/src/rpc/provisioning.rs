@@ -1,4 +1,4 @@
-//! Builds the responses of the calls for container orchestrators. `provisioning.proto` documents them.
+//! Builds the responses of the calls for container orchestrators. `publications.proto` documents them.
 
 use api::v1;
 use platform::locked;

@@ -1,6 +1,6 @@
 //! The mappings of the mapping service, whose volumes an orchestrator has published to this host.
 //!
-//! Such a volume opens only with a ticket, in the three steps of `ClaimVolume` in `provisioning.proto`. On a storage
+//! Such a volume opens only with a ticket, in the three steps of `ClaimVolume` in `publications.proto`. On a storage
 //! node, the mapper takes them once, and then continues like any other. On any other host, a [`Relay`] takes the place
 //! of the local blockd, and repeats the steps for every connection.
 
