@@ -39,14 +39,15 @@ mod testing;
 mod tests;
 
 pub use crate::core::branches::rows::{
-    Branch, Class, ClassChange, Drive, Job, JobKind, JobState, Node, Phase, Seal, Session, Snapshot,
-    SnapshotState, Volume,
+    Branch, Class, ClassChange, Phase, Seal, Session, Snapshot, SnapshotState, Volume,
 };
 pub use crate::core::calls::admin::AdminRequest;
 pub use crate::core::calls::ids::{Caller, Proposal, Token};
 pub use crate::core::commands::answer::{AdminResponse, Outcome, Response};
 pub use crate::core::commands::command::{Command, DecodeError, Op};
 pub use crate::core::commands::total;
+pub use crate::core::jobs::rows::{Job, JobKind, JobState};
+pub use crate::core::membership::rows::{Drive, Node};
 pub use crate::core::membership::settings::{RebuildPace, Setting, Settings};
 pub use crate::core::recovery::Recovery;
 pub use crate::core::tables::{KeyChange, Row, Table};

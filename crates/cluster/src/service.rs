@@ -17,11 +17,12 @@ use crate::core::calls::admin::AdminRequest;
 use crate::core::calls::closing::{Arrival, DelayedRequests};
 use crate::core::calls::dry_run::DryRuns;
 use crate::core::calls::ids::{Caller, Proposal, ProposalKey, Token};
+use crate::core::calls::proposals::Waiter;
 use crate::core::calls::retries::Retries;
 use crate::core::calls::scope::Scope;
 use crate::core::clock::leader::{Clocks, Uptime};
 use crate::core::commands::answer::{AdminResponse, Response};
-use crate::core::commands::command::{Command, Op};
+use crate::core::commands::command::Command;
 use crate::core::jobs::progress::Progress;
 use crate::core::jobs::resyncs::Resyncs;
 use crate::core::membership::liveness::Liveness;
@@ -33,6 +34,7 @@ use crate::core::placement::reservations::Reservations;
 use crate::core::recovery::requests::InventoryRequests;
 use crate::core::recovery::verify::Verifications;
 use crate::core::sessions::watch::Watch;
+use crate::features::backups::schedule::BackupScheduler;
 use crate::features::projects::calls::ExpiryTimer;
 use crate::features::publications::presence::Presence;
 use crate::features::rewind::Recorder;
@@ -48,7 +50,6 @@ use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use schema::refusal::AdminRefusal;
-use schema::roles::Principal;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// An input to [`Service::handle`].
@@ -162,17 +163,6 @@ pub enum ServiceEffect {
     },
 }
 
-/// The party that waits for the result of a proposal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Waiter {
-    Node(Token),
-    /// A node that wants to attach, and for how long the volume's current guest had not been seen by then.
-    Attach(Token, Option<Span>),
-    Admin(Token),
-    /// The leader proposed the command on its own initiative.
-    Internal,
-}
-
 /// The leader's state machine. Its state is volatile: a new leader rebuilds it from [`MetaState`] and
 /// heartbeats.
 #[derive(Debug, Default)]
@@ -186,14 +176,14 @@ pub struct Service {
     pub(crate) now: Time,
     pub(crate) wall_ms: u64,
     /// The cluster's feature level as of the current event.
-    level: Option<FeatureLevel>,
+    pub(crate) level: Option<FeatureLevel>,
     pub(crate) rollback: RollbackCheck,
-    next_proposal: u64,
-    pending: BTreeMap<Proposal, Waiter>,
+    pub(crate) next_proposal: u64,
+    pub(crate) pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
     /// The values of `internal`.
-    internal_keys: BTreeSet<ProposalKey>,
+    pub(crate) internal_keys: BTreeSet<ProposalKey>,
     /// The callers of the requests that await a response.
     pub(crate) callers: BTreeMap<Token, Caller>,
     pub(crate) retries: Retries,
@@ -445,107 +435,6 @@ impl Service {
         self.request_inventories(state);
     }
 
-    // Proposals.
-
-    /// Refuses an operation above the cluster's feature level, because an older metad could not apply it.
-    fn check_level(&self, op: &Op) -> Result<(), AdminRefusal> {
-        let needed = op.level();
-        let level = self.level.unwrap_or(FeatureLevel::FIRST);
-        if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }
-    }
-
-    /// Makes the command of a caller record itself in the audit log.
-    fn audited(&self, waiter: Waiter, op: Op) -> Op {
-        let (Waiter::Admin(token) | Waiter::Attach(token, _)) = waiter else { return op };
-        match self.callers.get(&token) {
-            Some(caller) if !matches!(op, Op::AuditAppend(_)) => {
-                // Nodes repeat their registrations, and the attaches that were refused.
-                // Daemons on the cluster's own hosts write their progress to records.
-                let is_routine = caller.principal == Principal::Node
-                    || matches!(&*caller.entry.action, "CommitRecords" | "SubmitWork");
-                Op::Audited {
-                    entry: Box::new(caller.entry.clone().sanitized()),
-                    is_routine,
-                    op: Box::new(op),
-                }
-            }
-            _ => op,
-        }
-    }
-
-    fn submit(&mut self, waiter: Waiter, request: Option<RequestId>, op: Op) -> Proposal {
-        self.next_proposal += 1;
-        let proposal = Proposal(self.next_proposal);
-        self.pending.insert(proposal, waiter);
-        if let Err(refusal) = self.check_level(&op) {
-            if let Waiter::Admin(token) = waiter {
-                self.pending.remove(&proposal);
-                self.respond_to_admin(token, Err(refusal));
-            }
-            self.failed(proposal);
-            return proposal;
-        }
-        // The event of an enrollment names the daemon, and so needs no caller.
-        let caller = match waiter {
-            Waiter::Admin(token) => {
-                self.callers.get(&token).filter(|caller| caller.principal != Principal::Anonymous)
-            }
-            _ => None,
-        };
-        let caller = caller.map(|caller| caller.entry.caller.clone());
-        let op = self.audited(waiter, op);
-        let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
-        match waiter {
-            Waiter::Admin(token) if self.dry_runs.contains(token) => {
-                self.dry_runs.record(token, command, Some(proposal))
-            }
-            _ => self.effects.push_back(ServiceEffect::Propose { proposal, command }),
-        }
-        proposal
-    }
-
-    pub(crate) fn propose_for_node(&mut self, token: Token, request: Option<RequestId>, op: Op) {
-        self.submit(Waiter::Node(token), request, op);
-    }
-    pub(crate) fn propose_attach(
-        &mut self,
-        token: Token,
-        request: RequestId,
-        op: Op,
-        guest_age: Option<Span>,
-    ) {
-        self.submit(Waiter::Attach(token, guest_age), Some(request), op);
-    }
-    pub(crate) fn propose_for_admin(&mut self, token: Token, request: Option<RequestId>, op: Op) -> Proposal {
-        self.submit(Waiter::Admin(token), request, op)
-    }
-    /// Proposes a command on the leader's own initiative. Returns false, without proposing, if a command with
-    /// the same key is in flight or the feature level is too low.
-    pub(crate) fn propose_internal(&mut self, key: ProposalKey, op: Op) -> bool {
-        if self.is_in_flight(key) || self.check_level(&op).is_err() {
-            return false;
-        }
-        let proposal = self.submit(Waiter::Internal, None, op);
-        self.internal.insert(proposal, key);
-        self.internal_keys.insert(key);
-        true
-    }
-    pub(crate) fn latest_proposal(&self) -> Proposal {
-        Proposal(self.next_proposal)
-    }
-    pub(crate) fn is_pending(&self, proposal: Proposal) -> bool {
-        self.pending.contains_key(&proposal)
-    }
-    pub(crate) fn is_in_flight(&self, key: ProposalKey) -> bool {
-        self.internal_keys.contains(&key)
-    }
-    /// Forgets a proposal that has ended, and returns its key if it was an internal one.
-    fn end_internal(&mut self, proposal: Proposal) -> Option<ProposalKey> {
-        let key = self.internal.remove(&proposal)?;
-        self.internal_keys.remove(&key);
-        Some(key)
-    }
-
     pub(super) fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
         let internal = self.end_internal(proposal);
         self.seals.ended(proposal);
@@ -598,19 +487,6 @@ impl Service {
         }
     }
 
-    /// Reports an unknown outcome. A node retries by itself, and an administrator gets an error.
-    pub(super) fn failed(&mut self, proposal: Proposal) {
-        self.end_internal(proposal);
-        self.seals.ended(proposal);
-        match self.pending.remove(&proposal) {
-            Some(Waiter::Node(token) | Waiter::Attach(token, _)) => {
-                self.respond_to_node(token, MetaResponse::Unavailable)
-            }
-            Some(Waiter::Admin(token)) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
-            Some(Waiter::Internal) | None => {}
-        }
-    }
-
     // Responses.
 
     pub(crate) fn respond_to_node(&mut self, token: Token, response: MetaResponse) {
@@ -643,20 +519,5 @@ impl Service {
                 None => self.failed(proposal),
             }
         }
-    }
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct BackupScheduler {
-    /// `None` while the cluster has no records.
-    pub(crate) next_check: Option<Time>,
-    pub(crate) next_cleanup: Time,
-    /// The numbers of repositories, volumes and nodes at the latest check.
-    pub(crate) objects: [usize; 3],
-}
-
-impl BackupScheduler {
-    pub fn next_wake(&self) -> Time {
-        self.next_check.unwrap_or(Time::NEVER)
     }
 }

@@ -15,19 +15,21 @@
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::garbage::Unswept;
-use crate::core::branches::rows::{
-    Branch, Drive, EventRecord, GarbageKey, GarbagePage, Header, Job, Node, Policy, PolicyBinding, PolicyId,
-    Quota, Snapshot, StalenessPage, Trashed, Volume,
-};
+use crate::core::branches::rows::{Branch, GarbageKey, GarbagePage, PolicyId, Snapshot, Trashed, Volume};
 use crate::core::commands::answer::{Outcome, Response};
 use crate::core::commands::command::Command;
 use crate::core::commands::dedup::CachedResponse;
+use crate::core::commands::event::EventRecord;
+use crate::core::jobs::rows::Job;
+use crate::core::membership::rows::{Drive, Node};
 use crate::core::membership::settings::Settings;
 use crate::core::placement::pools::Pools;
 use crate::core::recovery::Recovery;
 use crate::core::recovery::damage::commands::Damage;
+use crate::core::recovery::stale::StalenessPage;
 use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
+use crate::core::tables::rows::Header;
 use crate::core::tables::{Key, KeyChange};
 use crate::features::access::Access;
 use crate::features::access::web::Web;
@@ -35,6 +37,7 @@ use crate::features::backups::records::Records;
 use crate::features::keys::Keys;
 use crate::features::projects::Catalog;
 use crate::features::publications::Usage;
+use crate::features::snapshots::rows::{Policy, PolicyBinding, Quota};
 use proto::inventory::BranchInventory;
 use proto::work::{ItemMap, Unit, ViewMap};
 use proto::{

@@ -5,8 +5,8 @@
 use crate::cluster::{Cluster, PROCESS, drives_of};
 use crate::session::{self, Session};
 use crate::{Results, cpu_seconds};
-use cluster::core::branches::rows::DownCause;
 use cluster::core::commands::command::Plan;
+use cluster::core::membership::rows::DownCause;
 use cluster::core::placement::planner::placement::{Candidate, Placer};
 use cluster::core::placement::pools::PoolOp;
 use cluster::{AdminRequest, AdminResponse, Class, MetaState, Op, Response, Setting};

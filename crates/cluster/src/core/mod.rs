@@ -4,7 +4,7 @@ pub mod branches;
 pub mod calls;
 pub mod clock;
 pub mod commands;
-pub(crate) mod jobs;
+pub mod jobs;
 pub mod membership;
 pub mod placement;
 pub mod recovery;

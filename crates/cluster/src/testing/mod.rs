@@ -6,8 +6,8 @@
 
 pub(crate) mod fleet;
 
-use crate::core::branches::rows::DownCause;
 use crate::core::commands::command::{PlaceItem, Plan, PruneItem, SnapshotItem};
+use crate::core::membership::rows::DownCause;
 use crate::core::tables::Row;
 use crate::{AdminRefusal, AdminResponse, Class, Command, KeyChange, MetaState, Op, Response, Table};
 use errors::ErrorCode;

@@ -3,8 +3,10 @@
 //! One test applies random commands, including duplicate and delayed ones, and checks invariants between each
 //! state and the next. Another injects random failures into a [`Fleet`] and checks that the cluster heals.
 
-use crate::core::branches::rows::{DownCause, PolicyId, Quota};
+use crate::core::branches::rows::PolicyId;
 use crate::core::commands::command::{PlaceItem, Plan, PruneItem, Replacement, SnapshotItem};
+use crate::core::membership::rows::DownCause;
+use crate::features::snapshots::rows::Quota;
 use crate::testing::fleet::Fleet;
 use crate::testing::{World, drive_of};
 use crate::{Branch, Class, JobKind, JobState, MetaState, Op, Phase, Response, SnapshotState};

@@ -2,13 +2,17 @@
 
 use crate::core::branches::rows;
 use crate::core::commands::event;
+use crate::core::jobs::rows::Job;
+use crate::core::membership::rows::{Drive, Node};
 use crate::core::placement::pools::{DriveRow, VolumeRow};
 use crate::core::recovery::damage::commands::Damage;
+use crate::core::tables::rows::Header;
 use crate::features::access::Access;
 use crate::features::access::web::Web;
 use crate::features::backups::records::{Activity, Hold, Record};
 use crate::features::projects::{Definitions, Entry};
 use crate::features::publications::Usage;
+use crate::features::snapshots::rows::{Policy, PolicyBinding, Quota};
 use crate::{AdminRefusal, AdminResponse, Command, Response};
 use fixtures::{Format, samples};
 use proto::compat::{self, SUPPORTED};
@@ -34,18 +38,18 @@ fn released_commands_are_unchanged() {
 
 #[test]
 fn released_rows_are_unchanged() {
-    check_row::<rows::Header>("row-header");
+    check_row::<Header>("row-header");
     check_row::<crate::Settings>("row-settings");
-    check_row::<rows::Node>("row-node");
-    check_row::<rows::Drive>("row-drive");
+    check_row::<Node>("row-node");
+    check_row::<Drive>("row-drive");
     check_row::<rows::Volume>("row-volume");
     check_row::<rows::Trashed>("row-trash");
-    check_row::<rows::Policy>("row-policy");
-    check_row::<rows::PolicyBinding>("row-policy-binding");
-    check_row::<rows::Quota>("row-quota");
+    check_row::<Policy>("row-policy");
+    check_row::<PolicyBinding>("row-policy-binding");
+    check_row::<Quota>("row-quota");
     check_row::<rows::Branch>("row-branch");
     check_row::<rows::Snapshot>("row-snapshot");
-    check_row::<rows::Job>("row-job");
+    check_row::<Job>("row-job");
     check_row::<Access>("row-access");
     check_row::<event::EventRecord>("row-event");
     check_row::<crate::Recovery>("row-recovery");

@@ -1,6 +1,6 @@
 //! The requests of administrators, after metad has parsed them and has added the random values.
 
-use crate::core::branches::rows::{Class, ClassChange, Quota};
+use crate::core::branches::rows::{Class, ClassChange};
 use crate::core::placement::pools::PoolRequest;
 use crate::features::access::AccessOp;
 use crate::features::backups::Call;
@@ -9,6 +9,7 @@ use crate::features::backups::records::Commit;
 use crate::features::keys::KeyOp;
 use crate::features::projects::{CatalogRequest, Config, Owner};
 use crate::features::publications::Action;
+use crate::features::snapshots::rows::Quota;
 use proto::compat::Build;
 use proto::{BranchId, ClusterId, DriveId, JobId, NodeId, ProcessNumber, RequestId};
 use schedule::Retention;

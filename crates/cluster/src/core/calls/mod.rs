@@ -5,6 +5,8 @@ pub(crate) mod closing;
 pub(crate) mod dry_run;
 pub(crate) mod ids;
 pub(crate) mod lookup;
+pub(crate) mod proposals;
+mod reads;
 mod requests;
 pub(crate) mod retries;
 pub(crate) mod scope;

@@ -7,7 +7,7 @@
 //! A released [`Op`] variant never changes its encoding or its effect. New variants go at the end of the enum, and
 //! get their level in [`Op::level`]. See `docs/internals/compatibility.md`.
 
-use crate::core::branches::rows::{Class, ClassChange, PolicyId, Quota};
+use crate::core::branches::rows::{Class, ClassChange, PolicyId};
 use crate::core::membership::settings::Setting;
 use crate::core::placement::pools::PoolOp;
 use crate::features::access::AccessOp;
@@ -15,6 +15,7 @@ use crate::features::backups::records::Commit;
 use crate::features::keys::KeyOp;
 use crate::features::projects::CatalogOp;
 use crate::features::publications::Action;
+use crate::features::snapshots::rows::Quota;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
 use proto::control::damage::BadRun;
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};

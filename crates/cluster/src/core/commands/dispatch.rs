@@ -8,9 +8,9 @@
 //! - After changing a row, a handler calls `mark_dirty` to have it stored and updates the index. It calls
 //!   `record_change` if the leader has to react, and `log_event` if administrators should know.
 
-use crate::core::branches::rows::JobKind;
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Op;
+use crate::core::jobs::rows::JobKind;
 use crate::state::MetaState;
 use schema::refusal::AdminRefusal;
 

@@ -3,11 +3,11 @@
 //! The log is part of the replicated state and holds the newest [`EVENTS_MAX`] events. Events are stored as
 //! structured data and formatted when they are read.
 
-pub use crate::core::branches::rows::EventRecord;
 pub use schema::event::{EventKind, cause_text};
 
 use crate::core::tables::Key;
 use crate::state::MetaState;
+use serde::{Deserialize, Serialize};
 
 /// The number of events retained.
 pub const EVENTS_MAX: usize = 10_000;
@@ -25,4 +25,15 @@ impl MetaState {
             }
         }
     }
+}
+
+/// One entry of the event log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EventRecord {
+    /// When the event happened, in Unix milliseconds.
+    pub at_ms: u64,
+    /// The event and its details.
+    pub kind: EventKind,
+    /// Who requested the change, or `None` if the cluster acted by itself.
+    pub caller: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Background jobs: their lifecycle, and the flatten job. The other kinds have a module each.
+//! The lifecycle of background jobs. Each kind of job is in the folder of its subject.
 //!
 //! A job's row records only that the job was requested and how it ended. Progress is known to the session
 //! that does the work and is not persisted.
@@ -10,50 +10,22 @@
 
 pub(crate) mod progress;
 pub(crate) mod resyncs;
+pub mod rows;
+pub(crate) mod status;
 
-use crate::core::branches::rows::{Job, JobKind, JobState};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::dispatch::Decision;
+use crate::core::jobs::rows::{Job, JobKind, JobState};
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
-use proto::control::MetaResponse;
-use proto::{BranchId, Epoch, JobId, VolumeId};
-use schema::event::EventKind;
+use proto::{BranchId, JobId};
 use schema::refusal::{AdminRefusal, ObjectKind};
 
 /// The number of finished jobs that remain listed.
 const FINISHED_JOBS_MAX: usize = 256;
 
 impl MetaState {
-    /// Starts flattening a clone, in place of any consolidation. If that job is already running, its ID is
-    /// returned.
-    pub(crate) fn apply_flatten(&mut self, at: u64, volume: VolumeId, branch: BranchId) -> Decision {
-        let row = self.live_volume(volume)?;
-        let name = row.name.clone();
-        if row.branch != branch {
-            return Err(AdminRefusal::Changed { name });
-        }
-        self.check_not_frozen(branch)?;
-        if self.is_consolidating(branch) {
-            self.end_job(at, branch, JobState::Aborted);
-        }
-        if let Some(job) = self.index.jobs.get(&branch) {
-            let same = self.jobs[job].kind == JobKind::Flatten;
-            return if same {
-                Ok(AdminResponse::JobStarted { job: *job })
-            } else {
-                Err(self.job_in_progress(*job))
-            };
-        }
-        let row = &self.branches[&branch];
-        if row.parent_link().is_none() {
-            return Err(AdminRefusal::NotAClone { name });
-        }
-        let job = self.start_job(at, branch, name, JobKind::Flatten);
-        Ok(AdminResponse::JobStarted { job })
-    }
-
     pub(crate) fn start_job(&mut self, at: u64, branch: BranchId, name: String, kind: JobKind) -> JobId {
         self.header.last_job += 1;
         let job = JobId(self.header.last_job);
@@ -89,31 +61,6 @@ impl MetaState {
             }
         }
         Ok(AdminResponse::Done)
-    }
-
-    /// Completes a flatten or consolidation, after the session has verified that the parent is not needed.
-    /// The response is the branch's current views, whether or not the report was accepted.
-    pub(crate) fn apply_detach_parent(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        epoch: Epoch,
-        job: JobId,
-    ) -> MetaResponse {
-        let Some(row) = self.branches.get(&branch) else { return self.current_views(branch) };
-        let current = row.epoch == epoch && row.session.is_some();
-        let wanted = self.index.jobs.get(&branch) == Some(&job);
-        if current && wanted && row.parent_linked && !self.has_obsolete_consolidation(branch) {
-            let name = self.branch_name(branch);
-            let (onto, event) = match self.jobs[&job].kind {
-                JobKind::Consolidate { onto } => (onto, EventKind::Consolidated { name }),
-                _ => (None, EventKind::Flattened { name }),
-            };
-            self.relink(branch, onto);
-            self.end_job(at, branch, JobState::Done);
-            self.log_event(at, event);
-        }
-        self.current_views(branch)
     }
 
     /// Ends the branch's running job, if any, with the given state.

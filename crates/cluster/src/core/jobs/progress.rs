@@ -3,7 +3,7 @@
 //! `Progress` estimates the remaining time of jobs for status output. `ResyncWatchdog` detects resyncs that
 //! have stalled, so that the planner can try other drives or another session.
 
-use crate::core::branches::rows::JobKind;
+use crate::core::jobs::rows::JobKind;
 use crate::service::Service;
 use crate::state::MetaState;
 use proto::{BranchId, JobId, Span, Time};

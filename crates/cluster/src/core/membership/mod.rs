@@ -6,6 +6,7 @@ pub(crate) mod liveness;
 pub(crate) mod mounts;
 pub(crate) mod nodes;
 pub(crate) mod rollback;
+pub mod rows;
 pub mod settings;
 mod slices;
 #[cfg(test)]

@@ -5,14 +5,16 @@
 //! whether they changed anything.
 
 use crate::core::branches::chunks::Cursor;
-use crate::core::branches::rows::{Cluster, Drive, JobKind, JobState, Node};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::Op;
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::check_name;
+use crate::core::jobs::rows::{JobKind, JobState};
+use crate::core::membership::rows::{Drive, Node};
 use crate::core::membership::settings::Setting;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
+use crate::core::tables::rows::Cluster;
 use crate::state::MetaState;
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, StoredReplica};
 use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, MountId, NodeId, ProcessNumber};

@@ -1,5 +1,6 @@
 //! Decides on which drives replicas belong, and moves them there.
 
+mod candidates;
 mod moves;
 pub(crate) mod pacing;
 mod planned;

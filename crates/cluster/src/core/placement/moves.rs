@@ -11,7 +11,7 @@
 //! - At most one job runs for each `JobKind` value.
 //! - The node or drive of a running drain job has its flag set.
 
-use crate::core::branches::rows::{Job, JobKind, JobState};
+use crate::core::jobs::rows::{Job, JobKind, JobState};
 use crate::core::placement::pools::PoolEvent;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;

@@ -11,11 +11,11 @@
 //! - When a reservation is granted, it fits on each drive beside the reported usage and all other reservations.
 //! - A refused holder has no space reserved, so of two jobs that no longer fit together, one can continue.
 
-use crate::core::branches::rows::JobKind;
 use crate::core::calls::admin::AdminRequest;
 use crate::core::calls::ids::Token;
 use crate::core::calls::lookup::find_volume;
 use crate::core::commands::total;
+use crate::core::jobs::rows::JobKind;
 use crate::core::placement::pools::Placement;
 use crate::features::hosts::pools::share;
 use crate::features::projects::{CatalogRequest, Property};

@@ -6,12 +6,13 @@
 use super::reconstruct::{Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
 use crate::core::branches::chunks::{Chunks, Cursor};
-use crate::core::branches::rows::{Node, Phase, Snapshot, SnapshotState};
+use crate::core::branches::rows::{Phase, Snapshot, SnapshotState};
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Op;
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::check_name;
 use crate::core::membership::nodes::confirm_mounts;
+use crate::core::membership::rows::Node;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;

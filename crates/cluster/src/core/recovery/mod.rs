@@ -19,7 +19,8 @@ mod labels;
 mod reconstruct;
 pub(crate) mod requests;
 mod restore;
-mod stale;
+pub(crate) mod stale;
+pub(crate) mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod verify;

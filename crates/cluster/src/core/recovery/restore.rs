@@ -5,7 +5,8 @@
 //! contradicts that clock, they jump by a fixed amount. Epochs and retention lists continue in a new lineage.
 
 use super::{LostIds, Recovery, found_name};
-use crate::core::branches::rows::{JobState, SnapshotState};
+use crate::core::branches::rows::SnapshotState;
+use crate::core::jobs::rows::JobState;
 use crate::core::tables::changelog::ChangeLog;
 use crate::state::MetaState;
 use proto::limits::LINEAGE_BITS;

@@ -6,7 +6,9 @@ mod holds;
 pub mod in_use;
 mod limits;
 mod migration;
+mod requests;
 mod session;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 pub(crate) mod watch;

@@ -8,9 +8,9 @@
 //! retention lists are repeated until they are acknowledged.
 
 use crate::core::branches::chunks::is_healthy;
-use crate::core::branches::rows::Node;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
+use crate::core::membership::rows::Node;
 use crate::core::sessions::limits::SentLimits;
 use crate::core::tables::changelog::Change;
 use crate::service::Service;

@@ -2,10 +2,15 @@
 //!
 //! The I/O layer commits the rows that a command changed to its database, together with the applied index.
 //! Keys are big-endian IDs, so their byte order equals their numeric order.
+//!
+//! Rows are stored with postcard, which encodes by position, so fields and variants must never be reordered.
+//! All fields that end in `_ms` and denote a point in time are Unix milliseconds, except that those ending
+//! in `uptime_ms` are values of [`MetaState::uptime_ms`](crate::state::MetaState::uptime_ms).
 
 pub mod changelog;
 pub mod index;
 mod persist;
+pub mod rows;
 
 use crate::core::branches::chunks::PAGE_CHUNKS;
 use crate::core::branches::rows::PolicyId;
@@ -68,7 +73,7 @@ macro_rules! tables {
 }
 
 tables! {
-    /// The single [`Head`](crate::core::branches::rows::Header) row.
+    /// The single [`Head`](crate::core::tables::rows::Header) row.
     Header = 1 by Head,
     /// The single row of cluster settings.
     Settings = 2 by Settings,

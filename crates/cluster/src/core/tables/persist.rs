@@ -5,7 +5,8 @@
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::garbage::Unswept;
-use crate::core::branches::rows::{JobState, PolicyId, SnapshotState, Volume};
+use crate::core::branches::rows::{PolicyId, SnapshotState, Volume};
+use crate::core::jobs::rows::JobState;
 use crate::core::tables::changelog::ChangeLog;
 use crate::core::tables::index::{self, Index};
 use crate::core::tables::{Key, LoadError, Row, Table};

@@ -18,7 +18,7 @@ pub mod records;
 mod repositories;
 mod results;
 mod review;
-mod schedule;
+pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;
 

@@ -10,7 +10,7 @@ use crate::features::backups::calls::Inputs;
 use crate::features::tiers::lifecycle;
 use crate::service::Service;
 use crate::state::MetaState;
-use proto::Span;
+use proto::{Span, Time};
 use schedule::calendar::{DAY, HOUR, MINUTE};
 use schema::backups::guard::Timeline;
 use schema::backups::{
@@ -160,6 +160,21 @@ fn clean_up<'a>(cx: &'a Context) -> Plan<'a> {
         run.volumes.retain(has_volume);
         plan.put(name, &run)
     })
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BackupScheduler {
+    /// `None` while the cluster has no records.
+    pub(crate) next_check: Option<Time>,
+    pub(crate) next_cleanup: Time,
+    /// The numbers of repositories, volumes and nodes at the latest check.
+    pub(crate) objects: [usize; 3],
+}
+
+impl BackupScheduler {
+    pub fn next_wake(&self) -> Time {
+        self.next_check.unwrap_or(Time::NEVER)
+    }
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ pub(crate) mod reports;
 #[cfg(test)]
 mod tests;
 
-use crate::core::branches::rows::{DownCause, Fill};
 use crate::core::branches::survey::Fault;
 use crate::core::commands::total;
+use crate::core::membership::rows::{DownCause, Fill};
 use crate::core::placement::planner::DriveConditions;
 use crate::core::placement::planner::capacity::{Branches, Capacity};
 use crate::core::placement::pools::rules::Placements;

@@ -1,10 +1,10 @@
 //! The leader's side of pools: checks that need the drives' usage, and the warning about misplaced replicas.
 
-use crate::core::branches::rows::JobKind;
 use crate::core::calls::lookup::{Decided, find_volume};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::Op;
 use crate::core::commands::total;
+use crate::core::jobs::rows::JobKind;
 use crate::core::placement::pools::rules::Placements;
 use crate::core::placement::pools::{Placement, PoolOp, PoolRefusal, PoolRequest};
 use crate::service::Service;

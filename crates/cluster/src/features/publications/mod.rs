@@ -3,7 +3,7 @@
 //! **Publications.** A volume is published to one host that writes, or to several that read. The hosts need not be
 //! nodes, and a host may move its connection from one node to another. The writer is therefore identified by a
 //! *ticket*, which it appends to the volume's name when it opens the volume. An attach with the current ticket takes the
-//! volume over, and every other new guest is refused. `provisioning.proto` has the host's side.
+//! volume over, and every other new guest is refused. `publications.proto` has the host's side.
 //!
 //! **Retired volumes.** A volume that is deleted while it has snapshots stays under another name, so that they remain
 //! usable. It goes to the trash with its last snapshot.
@@ -17,6 +17,7 @@
 
 mod commands;
 pub(crate) mod presence;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 

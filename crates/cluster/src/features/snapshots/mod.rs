@@ -3,5 +3,7 @@
 pub(crate) mod commands;
 pub(crate) mod freeze;
 pub mod policy;
+pub mod rows;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;

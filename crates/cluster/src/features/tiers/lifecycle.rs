@@ -4,7 +4,7 @@ use crate::core::commands::command::Op;
 use crate::core::sessions::in_use::Part;
 use crate::features::backups::context::{Context, Result, check_name};
 use crate::features::backups::plan::Plan;
-use crate::features::volumes::status::snapshot_views;
+use crate::features::snapshots::status::snapshot_views;
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use schedule::calendar::HOUR;

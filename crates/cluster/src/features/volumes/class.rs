@@ -12,10 +12,11 @@
 //! - Lowering the copies never leaves a clone's inherited data with fewer copies than the clone has.
 //! - `min_in_force` never exceeds the class's `min_in_sync`, and rises only while every chunk meets it.
 
-use crate::core::branches::rows::{Class, ClassChange, Drive, Phase};
+use crate::core::branches::rows::{Class, ClassChange, Phase};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::check_copies;
+use crate::core::membership::rows::Drive;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;

@@ -5,11 +5,12 @@
 
 use crate::core::branches::chunks::{Chunks, PAGE_CHUNKS};
 use crate::core::branches::layouts::LayoutRuns;
-use crate::core::branches::rows::{Branch, Class, JobState, Phase, Session, Volume};
+use crate::core::branches::rows::{Branch, Class, Phase, Session, Volume};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::Plan;
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
+use crate::core::jobs::rows::JobState;
 use crate::core::sessions::in_use::Part;
 use crate::core::tables::changelog::Change;
 use crate::core::tables::{Key, index, page_of};

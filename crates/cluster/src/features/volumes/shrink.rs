@@ -15,10 +15,11 @@
 //!
 //! See `docs/internals/consistency.md#resizing`.
 
-use crate::core::branches::rows::{JobKind, JobState, Phase};
+use crate::core::branches::rows::Phase;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::check_size;
+use crate::core::jobs::rows::{JobKind, JobState};
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;

@@ -6,7 +6,7 @@ use crate::rpc::convert::{self, refused, unexpected};
 use crate::rpc::execute::{ClusterRpc, Content};
 use crate::rpc::{RpcResult, snapshots};
 use api::v1::{self, Done};
-use cluster::core::branches::rows::Quota;
+use cluster::features::snapshots::rows::Quota;
 use cluster::{AdminRequest, AdminResponse};
 use tonic::{Response, Status};
 

@@ -15,7 +15,7 @@ use crate::core::calls::ids::{Proposal, ProposalKey, Token};
 use crate::core::calls::lookup::find_volume;
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::{Op, SnapshotItem};
-use crate::features::volumes::status::snapshot_view;
+use crate::features::snapshots::status::snapshot_view;
 use crate::service::Service;
 use crate::state::MetaState;
 use proto::control::SessionState;

@@ -1,7 +1,8 @@
 //! The demands of a request: the objects that it names, and the rights that its options need.
 
-use crate::core::branches::rows::{ClassChange, Job, JobKind};
+use crate::core::branches::rows::ClassChange;
 use crate::core::calls::admin::{AdminRequest, ShrinkOptions, SnapshotName};
+use crate::core::jobs::rows::{Job, JobKind};
 use crate::features::projects::{CatalogRequest, Edits, Owner, Property, WriteMode, is_required};
 use crate::features::publications::Action;
 use crate::state::MetaState;

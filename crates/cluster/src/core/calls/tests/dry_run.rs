@@ -1,7 +1,7 @@
 //! Dry runs meet the same checks as real requests, and change nothing.
 
-use crate::core::branches::rows::Quota;
 use crate::core::calls::admin::SnapshotName;
+use crate::features::snapshots::rows::Quota;
 use crate::testing::fleet::*;
 use crate::testing::*;
 use crate::{AdminRequest, AdminResponse};

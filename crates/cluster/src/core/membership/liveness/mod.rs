@@ -13,10 +13,11 @@
 
 pub(crate) mod speed;
 
-use crate::core::branches::rows::{DownCause, Phase};
+use crate::core::branches::rows::Phase;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
 use crate::core::membership::flapping::hold_down;
+use crate::core::membership::rows::DownCause;
 use crate::service::Service;
 use crate::state::MetaState;
 use proto::control::health::{FileSystemSpace, Stall};

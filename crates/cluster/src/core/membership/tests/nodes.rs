@@ -3,8 +3,8 @@
 //! Each test applies commands to a [`World`] and checks the exact response, also for duplicate and delayed
 //! commands.
 
-use crate::core::branches::rows::DownCause;
 use crate::core::commands::event::EventKind;
+use crate::core::membership::rows::DownCause;
 use crate::testing::*;
 use crate::{AdminRefusal, AdminResponse, Op};
 use errors::ErrorCode;

@@ -12,9 +12,10 @@
 //! - Within one job and under one leader, no replica returns to a drive that it has left.
 
 use crate::core::branches::chunks::{Cursor, is_healthy};
-use crate::core::branches::rows::{Branch, Job, JobKind, JobState};
+use crate::core::branches::rows::Branch;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::{Op, PlaceItem};
+use crate::core::jobs::rows::{Job, JobKind, JobState};
 use crate::core::placement::planner::DriveConditions;
 use crate::core::placement::planner::loads::Loads;
 use crate::core::placement::pools::rules::Placements;
@@ -348,7 +349,7 @@ impl Service {
             seconds_left: self.progress.seconds_left(id).filter(|_| runs),
             replicas_left: replicas,
             problem: if runs { self.move_problem(state, id, job.kind) } else { String::new() },
-            ..crate::features::volumes::status::job_message(id, job)
+            ..crate::core::jobs::status::job_message(id, job)
         }
     }
 

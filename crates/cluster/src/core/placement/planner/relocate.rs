@@ -5,10 +5,10 @@
 //! replica that has to move anyway is not waited for if its drive is down. It is rebuilt at its destination.
 
 use crate::core::branches::chunks::is_healthy;
-use crate::core::branches::rows::JobKind;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::calls::lookup::nodes_and_zones;
 use crate::core::commands::command::{Op, PlaceItem};
+use crate::core::jobs::rows::JobKind;
 use crate::core::placement::planner::placement::{Candidate, Placer};
 use crate::core::placement::planner::{DriveConditions, ITEMS_MAX, RESYNCING_MAX};
 use crate::core::placement::pools::{FailureDomain, Placement};

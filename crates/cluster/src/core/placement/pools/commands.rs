@@ -1,10 +1,11 @@
 //! The handlers of [`PoolOp`], and the calls through which other commands keep the rows consistent.
 
 use super::{DriveRow, PoolEvent, PoolOp, PoolRefusal, Registration, VolumeRow};
-use crate::core::branches::rows::{JobKind, JobState, Phase};
+use crate::core::branches::rows::Phase;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::check_name;
+use crate::core::jobs::rows::{JobKind, JobState};
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;

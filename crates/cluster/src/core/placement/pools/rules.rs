@@ -2,10 +2,10 @@
 
 use super::PoolRefusal;
 use crate::core::branches::layouts::Layout;
-use crate::core::branches::rows::JobKind;
 use crate::core::commands::command::Plan;
 use crate::core::commands::total;
 use crate::core::commands::validate::check_name;
+use crate::core::jobs::rows::JobKind;
 use crate::state::MetaState;
 use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};

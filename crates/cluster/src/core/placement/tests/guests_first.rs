@@ -1,6 +1,6 @@
 //! Jobs, the trash and the system's snapshots give way to guests and their users.
 
-use crate::core::branches::rows::Quota;
+use crate::features::snapshots::rows::Quota;
 use crate::testing::fleet::{Fleet, Purpose, create_request, delete_request, drive, snapshot_request};
 use crate::{AdminRequest, ClassChange};
 use errors::ErrorCode;

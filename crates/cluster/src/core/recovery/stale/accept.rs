@@ -4,9 +4,10 @@
 //! continue unaware: guests are fenced, and snapshots get another name and ID. The lost replicas leave their
 //! configurations, so they are erased if they return. See `docs/internals/consistency.md#accepting-a-stale-replica`.
 
-use crate::core::branches::rows::{SnapshotState, Staleness};
+use crate::core::branches::rows::SnapshotState;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::dispatch::Decision;
+use crate::core::recovery::stale::Staleness;
 use crate::core::tables::Key;
 use crate::state::MetaState;
 use proto::limits::NAME_MAX;

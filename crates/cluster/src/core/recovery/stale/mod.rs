@@ -7,10 +7,11 @@
 mod accept;
 mod calls;
 
-use crate::core::branches::rows::Staleness;
 use crate::core::tables::{Key, page_of};
 use crate::state::MetaState;
-use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Member};
+use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Generation, Incarnation, Member};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 impl MetaState {
     /// Updates the records of a chunk whose configuration changes from `old` to `new` at `at_ms`.
@@ -73,3 +74,19 @@ impl MetaState {
         }
     }
 }
+
+/// The state of a branch at the moment when one of its replicas left the in-sync set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Staleness {
+    /// The last configuration in which the replica is known to have been in-sync. It orders a chunk's stale replicas.
+    pub(crate) configuration: ConfigNumber,
+    /// The time in Unix milliseconds, if known.
+    pub(crate) since_ms: Option<u64>,
+    /// The replica holds all generations below this one completely.
+    pub(crate) unsealed: Generation,
+    /// Whether the branch still read its absent blocks from a parent.
+    pub(crate) parent_linked: bool,
+}
+
+/// The records of one page of chunks.
+pub(crate) type StalenessPage = BTreeMap<(ChunkIndex, Incarnation), Staleness>;

@@ -1,7 +1,7 @@
 //! The recording and the expiry of the rewind history, and the requests that use it.
 
-use crate::core::branches::rows::Quota;
 use crate::features::projects::Owner;
+use crate::features::snapshots::rows::Quota;
 use crate::testing::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
 use crate::{AdminRequest, AdminResponse, MetaState};
 use errors::ErrorCode;

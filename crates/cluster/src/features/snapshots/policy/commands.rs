@@ -12,9 +12,7 @@
 //! reservation. A scheduled run therefore never fails because of a quota. The snapshots of the backup daemons count
 //! against [`SYSTEM_SNAPSHOTS_MAX`] instead.
 
-use crate::core::branches::rows::{
-    Policy, PolicyBinding, PolicyId, PolicyOrigin, Quota, Snapshot, SnapshotState,
-};
+use crate::core::branches::rows::{PolicyId, PolicyOrigin, Snapshot, SnapshotState};
 use crate::core::branches::seal::commands::SnapshotOwner;
 use crate::core::clock::is_in_future;
 use crate::core::commands::answer::AdminResponse;
@@ -24,6 +22,7 @@ use crate::core::commands::validate::check_name;
 use crate::core::sessions::in_use::Part;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
+use crate::features::snapshots::rows::{Policy, PolicyBinding, Quota};
 use crate::state::MetaState;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, VolumeId};

@@ -9,16 +9,18 @@
 
 pub mod commands;
 
-use crate::core::branches::rows::{Fill, Phase, Policy, PolicyBinding, PolicyId};
+use crate::core::branches::rows::{Phase, PolicyId};
 use crate::core::calls::admin::AdminRequest;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::calls::lookup::find_volume;
 use crate::core::clock::is_in_future;
 use crate::core::commands::command::{Op, SnapshotItem};
+use crate::core::membership::rows::Fill;
 use crate::core::tables::changelog::Change;
 use crate::features::snapshots::policy::commands::{
     RETAINED_MAX, SCHEDULES_MAX, check_policy, scheduled_snapshot_name,
 };
+use crate::features::snapshots::rows::{Policy, PolicyBinding};
 use crate::service::Service;
 use crate::state::MetaState;
 use errors::health_codes;

@@ -3,8 +3,9 @@
 //!
 //! A slot is a point in time at which a policy's schedule calls for a snapshot.
 
-use crate::core::branches::rows::{PolicyId, Quota};
+use crate::core::branches::rows::PolicyId;
 use crate::core::commands::command::SnapshotItem;
+use crate::features::snapshots::rows::Quota;
 use crate::testing::fleet::Fleet;
 use crate::testing::*;
 use crate::{AdminRefusal, AdminRequest, AdminResponse, Op, Response};

@@ -11,12 +11,13 @@
 //!
 //! See `docs/internals/consistency.md#clones`.
 
-use crate::core::branches::rows::{Class, JobState, Phase, Snapshot, SnapshotState};
+use crate::core::branches::rows::{Class, Phase, Snapshot, SnapshotState};
 use crate::core::branches::seal::commands::{SNAPSHOTS_MAX, SnapshotOwner};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::{Plan, SnapshotItem};
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::{check_copies, check_name, check_size};
+use crate::core::jobs::rows::JobState;
 use crate::core::tables::Key;
 use crate::state::MetaState;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};

@@ -16,7 +16,7 @@ use crate::core::commands::answer::Response;
 use crate::core::commands::command::{Command, Op, Plan, RewindItem, SnapshotItem};
 use crate::core::commands::validate::{check_copies, check_size};
 use crate::core::placement::pools::speed::Destination;
-use crate::features::projects::{Contents, calls};
+use crate::features::projects::{self, Contents};
 use crate::features::rewind::{find_points, find_source};
 use crate::features::volumes::clone::commands::hidden_name;
 use crate::service::Service;
@@ -314,7 +314,14 @@ impl Service {
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
         let destination = state.new_destination(name, &resolved);
         let plan = self.plan_like(state, branch, resolved.class, geometry, *prefer, &destination)?;
-        Ok(calls::creation(state, name.clone(), size, Contents::Clone { branch, generation }, plan, resolved))
+        Ok(projects::calls::creation(
+            state,
+            name.clone(),
+            size,
+            Contents::Clone { branch, generation },
+            plan,
+            resolved,
+        ))
     }
 
     fn rollback_op(

@@ -9,7 +9,8 @@
 //!
 //! See `docs/decisions/0024-zeroes-and-hidden-layers.md`.
 
-use crate::core::branches::rows::{JobKind, JobState, Phase};
+use crate::core::branches::rows::Phase;
+use crate::core::jobs::rows::{JobKind, JobState};
 use crate::state::MetaState;
 use proto::{BranchId, Level};
 

@@ -16,9 +16,9 @@
 
 mod choice;
 
-use crate::core::branches::rows::Fill;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
+use crate::core::membership::rows::Fill;
 use crate::features::rewind::histories_on;
 use crate::features::volumes::eviction::choice::{Need, oldest_points};
 use crate::features::volumes::space::gain::Gain;

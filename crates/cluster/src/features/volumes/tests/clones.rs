@@ -4,9 +4,9 @@
 //! property test checks that a branch or generation is retained exactly as long as another branch reads from
 //! it.
 
-use crate::core::branches::rows::Quota;
 use crate::core::calls::admin::SnapshotName;
 use crate::core::commands::command::{Plan, SnapshotItem};
+use crate::features::snapshots::rows::Quota;
 use crate::testing::fleet::{Fleet, Purpose, snapshot_request};
 use crate::testing::*;
 use crate::{

@@ -1,8 +1,9 @@
 //! Consolidation jobs: which hidden layers they may copy, and the leader's limits on them.
 
-use crate::core::branches::rows::{JobKind, PolicyId};
+use crate::core::branches::rows::PolicyId;
 use crate::core::calls::admin::SnapshotName;
 use crate::core::commands::command::SnapshotItem;
+use crate::core::jobs::rows::JobKind;
 use crate::testing::fleet::{Fleet, Purpose, drive, snapshot_request};
 use crate::testing::*;
 use crate::{AdminRequest, JobState, Op};

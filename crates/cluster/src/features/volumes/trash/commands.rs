@@ -7,9 +7,10 @@
 //! The leader purges the volume when its retention expires (`features/volumes/trash/mod.rs`), and an administrator can do
 //! so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
 
-use crate::core::branches::rows::{JobState, Trashed, Volume};
+use crate::core::branches::rows::{Trashed, Volume};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::dispatch::Decision;
+use crate::core::jobs::rows::JobState;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;

@@ -1,0 +1,66 @@
+//! Lists the drives that can take replicas, and plans new chunks on them.
+
+use crate::core::branches::rows::Class;
+use crate::core::commands::command::Plan;
+use crate::core::placement::planner::placement::Candidate;
+use crate::core::placement::pools::speed::Destination;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::{DriveId, NodeId};
+use schema::refusal::AdminRefusal;
+
+impl Service {
+    /// Returns the drives that can accept `replicas` new replicas now.
+    pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
+        self.drives_with_space(state, replicas, false)
+    }
+
+    /// Returns the drives in service that have space for `replicas` new replicas, among those that are `down`
+    /// or else among those that are up.
+    pub(crate) fn drives_with_space(&self, state: &MetaState, replicas: u32, down: bool) -> Vec<Candidate> {
+        self.drives_with_space_or(state, replicas, down, |_| false)
+    }
+
+    /// Like [`Service::drives_with_space`], but includes the drives above `full_percent` that `can_free` space.
+    pub(crate) fn drives_with_space_or(
+        &self,
+        state: &MetaState,
+        replicas: u32,
+        down: bool,
+        can_free: impl Fn(DriveId) -> bool,
+    ) -> Vec<Candidate> {
+        let usable =
+            state.drives().iter().filter(|(id, d)| state.drive_down(**id) == down && state.is_in_service(d));
+        usable
+            .filter(|(id, _)| !state.has_faulty_sibling(**id))
+            .filter_map(|(id, d)| {
+                let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
+                let is_filled =
+                    used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent);
+                let full = (is_filled && !can_free(*id))
+                    || self.liveness.drive(d.node, *id).is_some_and(|d| d.free_replica_slots <= replicas);
+                (!full).then(|| Candidate {
+                    drive: *id,
+                    node: d.node,
+                    zone: state.nodes()[&d.node].zone.clone(),
+                    free: capacity.saturating_sub(used),
+                    load: state.replicas_on(*id),
+                })
+            })
+            .collect()
+    }
+
+    pub(crate) fn plan(
+        &self,
+        state: &MetaState,
+        class: Class,
+        chunks: u32,
+        chunk_shift: u8,
+        prefer: Option<NodeId>,
+        destination: &Destination,
+    ) -> Result<Plan, AdminRefusal> {
+        self.place_new(state, class, chunks, destination, |placer| {
+            placer.plan(class.copies, chunks, 1 << chunk_shift, prefer)
+        })
+    }
+}

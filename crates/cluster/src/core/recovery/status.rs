@@ -1,0 +1,65 @@
+//! The views of orphaned replicas, and of the faults of frozen volumes.
+
+use crate::core::membership::rows::Drive;
+use crate::core::recovery::Blocker;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::{BranchId, DriveId, NodeId};
+use schema::v1;
+
+impl Service {
+    /// Lists the drives that have garbage or unknown replicas.
+    pub(crate) fn orphan_views(&self, state: &MetaState) -> Vec<v1::Orphans> {
+        // After a restore, a drive's inventory is more accurate than the count from its last mount.
+        let found = state.found_by_drive();
+        let reported = |d: &DriveId| state.recovery().is_some_and(|r| r.reported.contains(d));
+        let view = |(id, row): (&DriveId, &Drive)| {
+            let to_erase = state.garbage_count(*id);
+            let drive = self.drive_view(state, *id);
+            let unknown = if reported(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
+            (to_erase > 0 || unknown > 0).then_some(v1::Orphans {
+                drive: id.0,
+                node: drive.node,
+                node_name: drive.node_name,
+                state: drive.state,
+                down_since_ms: drive.down_since_ms,
+                to_erase,
+                unknown,
+            })
+        };
+        crate::features::hosts::slices::merge_orphans(state, state.drives().iter().filter_map(view))
+    }
+}
+
+/// Describes what a frozen volume is waiting for. Empty if it is not frozen.
+pub(crate) fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Fault> {
+    let Some(since) = state.frozen().get(&branch).copied() else { return Vec::new() };
+    let fault = |drive: DriveId, reason: String, action: String| {
+        let node = state.drives().get(&drive).map_or(NodeId(0), |d| d.node);
+        let node_name = state.node_name(node);
+        let since_ms = Some(since);
+        v1::Fault { drive: drive.0, node: node.0, node_name, chunks: 0, reason, since_ms, action }
+    };
+    match state.blocker(branch) {
+        Some(Blocker::Drives(drives)) => {
+            let one = |d: DriveId| {
+                let why = "metadata was restored and the drive has not reported its replicas".to_owned();
+                fault(
+                    d,
+                    why,
+                    format!(
+                        "start its node; if the drive is permanently lost, run: blockctl recovery lose-drive {d}"
+                    ),
+                )
+            };
+            crate::features::hosts::slices::merge_faults(state, drives.into_iter().map(one).collect())
+        }
+        blocker => {
+            let action = match blocker {
+                Some(Blocker::RolledBack) => "see blockctl drive list --orphans and blockctl recovery adopt",
+                _ => "start any nodes that are down, and see blockctl drive list --orphans",
+            };
+            vec![fault(DriveId(0), state.frozen_reason(branch), action.to_owned())]
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Handles the requests of nodes. A read is answered from the state, and any other request becomes a command.
+
+use crate::core::branches::rows::Phase;
+use crate::core::calls::ids::Token;
+use crate::core::calls::lookup::nodes_and_zones;
+use crate::core::commands::command::{Op, Replacement};
+use crate::core::membership::liveness::LastHeartbeat;
+use crate::core::membership::rollback::session_branch;
+use crate::core::placement::planner::relocate::placer_in;
+use crate::service::Service;
+use crate::state::MetaState;
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef, VolumeSummary};
+use proto::keys::DataKeyId;
+use proto::{BranchId, DriveId, NodeId, VolumeId};
+
+impl Service {
+    pub(crate) fn node_request(
+        &mut self,
+        state: &MetaState,
+        from: NodeId,
+        token: Token,
+        request: MetaRequest,
+    ) {
+        let refused = match &request {
+            _ if !self.leader => Some(MetaResponse::Unavailable),
+            // Granting an epoch to the wrong shard would fence the session that the right one may be running.
+            MetaRequest::Attach { volume, shard: Some(shard), .. }
+                if state.resolve(volume).is_some_and(|branch| !shard.owns(branch)) =>
+            {
+                state.resolve(volume).map(|branch| MetaResponse::Refused(MetaRefusal::OtherShard { branch }))
+            }
+            MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
+                Some(MetaResponse::Refused(MetaRefusal::Frozen))
+            }
+            MetaRequest::Attach { volume, kind: SessionKind::Guest, keys, .. } => {
+                let needed = state.resolve(volume).and_then(|branch| state.keys_to_read(branch));
+                let is_held = |key: &DataKeyId| keys.iter().flatten().any(|held| held == key);
+                let needed = needed.filter(|needed| !needed.values().all(is_held));
+                needed.map(|keys| MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }))
+            }
+            // After a restore, respond as if there were no leader, so that a running session keeps serving.
+            r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaResponse::Unavailable),
+            _ => None,
+        };
+        match refused {
+            Some(response) => self.respond_to_node(token, response),
+            None if self.retries.join(from, token, &request) => {}
+            None => self.dispatch_node_request(state, from, token, request),
+        }
+    }
+
+    fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaResponse {
+        let MetaRequest::Heartbeat {
+            node,
+            process,
+            mut drives,
+            reachable,
+            sessions,
+            stalls,
+            state_dir,
+            rebuild_cost,
+            flush_latencies,
+        } = request
+        else {
+            unreachable!("the caller matched the variant")
+        };
+        // A superseded process reacts by registering again, and that refusal tells its operator the reason.
+        if node != from || state.nodes().get(&node).is_none_or(|row| process < row.process) {
+            return MetaResponse::Refused(MetaRefusal::UnknownNode);
+        }
+        let has_moved_since = |drive| state.is_on_other_node(drive, node) && state.awaits_inventory(drive);
+        let missing = drives.iter().any(|d| state.may_be_added_since(d.drive) || has_moved_since(d.drive));
+        drives.retain(|d| !state.is_on_other_node(d.drive, node));
+        let removed = drives.iter().map(|d| d.drive).find(|d| state.was_removed(*d));
+        let now = self.now;
+        self.resyncs.observe(now, state);
+        self.resyncs.record_heartbeat(state, &sessions);
+        self.pace_rebuilds(state, node, rebuild_cost);
+        self.note_corruption(&drives);
+        self.note_uncompared(&drives);
+        let reaches = reachable.into_iter().collect();
+        let flush_latencies = flush_latencies.into_iter().collect();
+        let heartbeat =
+            LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir, flush_latencies };
+        self.liveness.record_heartbeat(node, heartbeat);
+        match removed {
+            // This makes the node close the drive.
+            Some(drive) => MetaResponse::Refused(MetaRefusal::Removed { drive }),
+            // This makes the node register the drive again.
+            None if missing => MetaResponse::Refused(MetaRefusal::UnknownDrive),
+            None => MetaResponse::Ok,
+        }
+    }
+
+    #[expect(clippy::too_many_lines, reason = "one arm per request")]
+    fn dispatch_node_request(&mut self, state: &MetaState, from: NodeId, token: Token, request: MetaRequest) {
+        match request {
+            MetaRequest::Heartbeat { .. } => {
+                let response = self.heartbeat(state, from, request);
+                self.respond_to_node(token, response);
+            }
+            MetaRequest::Attach {
+                request, volume, node, process, kind, force, resume_epoch: after, ..
+            } => {
+                let branch = state.resolve(&volume);
+                let holder_unreachable = self.is_holder_unreachable(state, branch);
+                let guest_age = branch.and_then(|branch| self.guest_age(state, branch));
+                let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
+                self.propose_attach(token, request, op, guest_age);
+            }
+            MetaRequest::Clients { node, report } => {
+                let known = state.client_report(node);
+                if known.map_or(report.views.is_empty(), |known| known.views == report.views) {
+                    self.respond_to_node(token, MetaResponse::Ok);
+                } else {
+                    self.propose_for_node(token, None, Op::Clients { node, report });
+                }
+            }
+            MetaRequest::Stopped { node, process } => {
+                self.propose_for_node(token, None, Op::NodeStopped { node, process })
+            }
+            MetaRequest::Propose { branch, epoch, changes } => {
+                self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });
+            }
+            MetaRequest::Chunks { branch, chunks, .. } => {
+                self.respond_to_node(token, state.current_configurations(branch, chunks))
+            }
+            MetaRequest::Views { branch, .. } => self.respond_to_node(token, state.current_views(branch)),
+            MetaRequest::Sealed { branch, epoch, generation } => {
+                let after_abort =
+                    state.branches().get(&branch).is_some_and(|b| b.is_left_unsealed(generation));
+                let op = match after_abort {
+                    true => Op::AbortedSealFlushed { branch, epoch, generation },
+                    false => Op::Sealed { branch, epoch, generation },
+                };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::RetentionStored { drive, branch, index } => {
+                // An acknowledgement that clears nothing needs no command.
+                if state.acks_pending_list(drive, branch, index) {
+                    self.watch.list_stored(self.now, drive, branch, index);
+                }
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
+            MetaRequest::Detach { .. }
+            | MetaRequest::HandOver { .. }
+            | MetaRequest::WritesLost { .. }
+            | MetaRequest::Flattened { .. }
+            | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
+            MetaRequest::NeedSpace { branch, epoch, drives } => {
+                let response = self.need_space(state, branch, epoch, &drives);
+                self.respond_to_node(token, response);
+            }
+            MetaRequest::IdleReport { branch, epoch, minute_ms, point, is_unchanged } => {
+                self.recorder.answered(self.now, minute_ms, (branch, point), is_unchanged.then_some(epoch));
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
+            MetaRequest::ReserveSpace { branch, job, bytes } => {
+                let response = self.reserve_space(state, branch, job, bytes);
+                self.respond_to_node(token, response);
+            }
+            MetaRequest::Snapshot { volume, snapshot, view } => {
+                self.respond_to_node(token, state.find_snapshot(&volume, &snapshot, view));
+            }
+            MetaRequest::Created { branch, epoch, placement, chunks, failed } => {
+                let replacements = self.replacements(state, branch, chunks.clone(), &failed);
+                let op = Op::Created { branch, epoch, placement, chunks, failed, replacements };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
+                let op =
+                    Op::DriveMounted { node, drive, mounts, capacity, path, orphans: Vec::new(), unknown: 0 };
+                self.mounts.begin(token, op, replicas);
+            }
+            MetaRequest::Deleted { drive, replicas } => {
+                self.propose_for_node(token, None, Op::ReplicasDeleted { drive, replicas });
+            }
+            MetaRequest::Corruption { request, branch, corruption } => {
+                let op = Op::CorruptionReported { branch, report: corruption };
+                self.propose_for_node(token, Some(request), op);
+            }
+            MetaRequest::Inventory { branches, .. } if !branches.iter().all(|b| b.geometry.is_valid()) => {
+                // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
+                // back.
+                self.respond_to_node(token, MetaResponse::Refused(MetaRefusal::UnknownDrive));
+            }
+            MetaRequest::Inventory { node, drive, min_epoch: from, mounts, part, parts, branches } => {
+                let op = Op::Inventory { node, drive, from, mounts, part, parts, branches };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::Verification { node, request, status } => {
+                self.verification_reported(state, node, request, status);
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
+            MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
+            // Only the I/O layer can unwrap keys, and it does not pass this request on.
+            MetaRequest::Unlock { .. } => self.respond_to_node(token, MetaResponse::Unavailable),
+            MetaRequest::Volumes { name } => {
+                self.respond_to_node(token, MetaResponse::Volumes(summaries(state, name.as_deref())));
+            }
+        }
+    }
+
+    /// Returns whether no live node reaches the node of the branch's guest. A new leader returns
+    /// false until it has listened for a full heartbeat timeout.
+    fn is_holder_unreachable(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
+        let holder = branch.and_then(|branch| state.guest_node(branch));
+        let silent =
+            |node| self.has_listened_full_period(state) && !self.liveness.is_reached(self.now, state, node);
+        holder.is_none_or(silent)
+    }
+
+    /// Chooses other drives for the reported chunks that were placed on a failed drive.
+    fn replacements(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        reported: std::ops::Range<u32>,
+        failed: &[DriveId],
+    ) -> Vec<Replacement> {
+        let (Some(row), Some(chunks)) = (state.branches().get(&branch), state.chunks(branch)) else {
+            return Vec::new();
+        };
+        if failed.is_empty() {
+            return Vec::new();
+        }
+        let candidates =
+            self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
+        let mut placer = placer_in(state, &state.placement(row.volume), candidates);
+        placer.avoid(state.avoided_drives(branch));
+        let mut out = Vec::new();
+        for (chunk, c) in chunks.range(reported).filter(|(_, c)| c.number.0 == 0) {
+            let mut drives: Vec<DriveId> =
+                c.members.iter().map(|m| m.location.drive).filter(|d| !failed.contains(d)).collect();
+            if drives.len() == c.members.len() {
+                continue;
+            }
+            while drives.len() < usize::from(row.class.copies) {
+                let (nodes, zones) = nodes_and_zones(state, &drives);
+                let Some(d) = placer.place_replica(row.class.copies, &nodes, &zones, failed) else { break };
+                drives.push(d);
+            }
+            if drives.len() == usize::from(row.class.copies) {
+                out.push(Replacement { chunk, drives });
+            }
+        }
+        out
+    }
+}
+
+/// Translates the session requests that map directly to a command.
+fn session_command(request: MetaRequest) -> Op {
+    match request {
+        MetaRequest::Detach { branch, epoch, clean } => Op::Detach { branch, epoch, clean },
+        MetaRequest::HandOver { branch, epoch, to } => Op::HandOver { branch, epoch, to },
+        MetaRequest::WritesLost { branch, epoch } => Op::UnflushedLost { branch, epoch },
+        MetaRequest::Flattened { branch, epoch, job } => Op::DetachParent { branch, epoch, job },
+        MetaRequest::Shrunk { branch, epoch, job, last_written: written } => {
+            Op::Shrunk { branch, epoch, job, written }
+        }
+        _ => unreachable!("not a session request"),
+    }
+}
+
+fn is_frozen(state: &MetaState, volume: &VolumeRef) -> bool {
+    match state.resolve(volume) {
+        Some(branch) => state.is_frozen(branch),
+        None => state.unresolved(volume) == MetaRefusal::Frozen,
+    }
+}
+
+fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {
+    let summary = |id: VolumeId| {
+        let volume = &state.volumes()[&id];
+        let row = &state.branches()[&volume.branch];
+        VolumeSummary {
+            volume: id,
+            branch: volume.branch,
+            name: volume.name.clone(),
+            geometry: row.geometry,
+            ready: row.phase != Phase::Creating,
+        }
+    };
+    match name {
+        Some(name) => state.volume_named(name).map(|(id, _)| summary(id)).into_iter().collect(),
+        None => state.volumes().keys().map(|id| summary(*id)).collect(),
+    }
+}
