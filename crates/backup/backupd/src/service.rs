@@ -66,8 +66,8 @@ impl Daemon {
         self.clock.borrow().map_or_else(platform::wall_ms, |(wall_ms, at)| wall_ms + millis(at.elapsed()))
     }
 
-    /// Returns the daemon's copy of the records below [`schema::backups::WATCHED`]. It may lag behind, so a commit that is
-    /// based on it must expect the versions that it has seen.
+    /// Returns the daemon's copy of the records below [`schema::backups::WATCHED`]. It may lag behind, so a commit
+    /// that is based on it must expect the versions that it has seen.
     #[must_use]
     pub fn records(&self) -> Arc<Records> {
         self.records.borrow().clone()

@@ -5,7 +5,8 @@
 //! live replica.
 //!
 //! A large branch has too many replicas to queue in the command that erases it. Its pages of chunks therefore outlive
-//! it, until further commands have *swept* them into the queue. The same commands remove the stored rows of its snapshots.
+//! it, until further commands have *swept* them into the queue. The same commands remove the stored rows of its
+//! snapshots.
 
 use crate::core::branches::chunks::{Chunks, Cursor};
 use crate::core::branches::rows::GarbageKey;
@@ -46,7 +47,7 @@ impl MetaState {
         }
     }
 
-    /// Returns an erased branch that needs an [`Op::Sweep`](crate::core::commands::command::Op::Sweep), and the `step` for that command.
+    /// Returns an erased branch that needs an [`Op::Sweep`](crate::Op::Sweep), and the `step` for that command.
     pub fn next_unswept(&self) -> Option<(BranchId, u32)> {
         self.unswept.first_key_value().map(|(branch, rest)| (*branch, rest.step))
     }

@@ -116,7 +116,7 @@ impl std::fmt::Display for PolicyId {
 pub struct PolicyOrigin {
     /// The policy, which may have been deleted since.
     pub policy: PolicyId,
-    /// The binding under which the policy ran; see [`PolicyBinding::attached`].
+    /// The binding under which the policy ran; see `PolicyBinding::attached`.
     pub binding: LogIndex,
     /// The scheduled time of the run.
     pub slot_ms: u64,

@@ -1,7 +1,7 @@
 //! Converts between the in-memory state and its stored rows, and checks the state's consistency.
 //!
-//! Each row is a format byte followed by postcard, except for chunk pages (`chunks.rs`). Loading rebuilds the
-//! index and rejects rows that contradict each other, so the command handlers can rely on every reference.
+//! Each row is a format byte followed by postcard, except for chunk pages (`core/branches/chunks.rs`). Loading rebuilds
+//! the index and rejects rows that contradict each other, so the command handlers can rely on every reference.
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::garbage::Unswept;

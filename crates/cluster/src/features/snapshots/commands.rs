@@ -1,8 +1,8 @@
-//! Operations on existing snapshots: lookup, rename, protection, labels and deletion. `seal.rs` creates
-//! snapshots.
+//! Operations on existing snapshots: lookup, rename, protection, labels and deletion. `core/branches/seal/commands.rs`
+//! creates snapshots.
 //!
-//! Deleting a snapshot removes its row and queues new retention lists (`retention.rs`). The drives free the
-//! space later; the command never waits for them.
+//! Deleting a snapshot removes its row and queues new retention lists (`core/branches/retention.rs`). The drives free
+//! the space later; the command never waits for them.
 
 use crate::core::branches::rows::{Snapshot, SnapshotState};
 use crate::core::commands::answer::AdminResponse;

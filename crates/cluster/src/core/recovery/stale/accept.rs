@@ -161,7 +161,7 @@ impl MetaState {
         all.filter(|(_, s)| !s.hidden && s.state == SnapshotState::Sealed).map(|(key, _)| *key)
     }
 
-    /// Describes what [`Op::StaleAccept`](crate::core::commands::command::Op::StaleAccept) would do to a volume now.
+    /// Describes what [`Op::StaleAccept`](crate::Op::StaleAccept) would do to a volume now.
     ///
     /// # Errors
     ///

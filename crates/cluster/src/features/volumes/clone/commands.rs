@@ -1,7 +1,7 @@
 //! Clones and rollback. Both create a branch that reads its unwritten blocks from a snapshot.
 //!
-//! No data is copied. The new branch's parent link retains the parent's generation (`retention.rs`), even if
-//! the snapshot's row is removed.
+//! No data is copied. The new branch's parent link retains the parent's generation (`core/branches/retention.rs`), even
+//! if the snapshot's row is removed.
 //!
 //! Cloning the current contents of a volume takes two commands. `ForkPoint` takes a hidden snapshot, and
 //! `CloneCreate` replaces that snapshot with the parent link.

@@ -4,8 +4,8 @@
 //! and its snapshots cannot be opened. Existing clones keep reading from it, and its replicas are healed as
 //! usual.
 //!
-//! The leader purges the volume when its retention expires (`features/volumes/trash/mod.rs`), and an administrator can do
-//! so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
+//! The leader purges the volume when its retention expires (`features/volumes/trash/mod.rs`), and an administrator can
+//! do so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
 
 use crate::core::branches::rows::{Trashed, Volume};
 use crate::core::commands::answer::AdminResponse;
