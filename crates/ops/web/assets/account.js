@@ -1,6 +1,6 @@
 // The ways to log in, the dialog for a fresh login, and the user's own password and second factor.
 
-import { REVOCATION_NOT_IN_FORCE, changes, get, notify, request, state } from './api.js';
+import { changes, get, notify, REVOCATION_NOT_IN_FORCE, request, state } from './api.js';
 import { field, openDialog, textInput, toast } from './dialog.js';
 import { h } from './dom.js';
 

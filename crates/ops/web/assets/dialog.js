@@ -1,6 +1,6 @@
 // Modal forms and brief confirmations. They are outside the page, so live updates never touch them.
 
-import { REVOCATION_NOT_IN_FORCE, notify, state } from './api.js';
+import { notify, REVOCATION_NOT_IN_FORCE, state } from './api.js';
 import { h, patch } from './dom.js';
 import { effects, failure, icon } from './widgets.js';
 

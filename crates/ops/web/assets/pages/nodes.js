@@ -1,6 +1,6 @@
 // All nodes with their drives and links, or one node or drive with its charts.
 
-import { IDLE, fullSample, path, state } from '../api.js';
+import { fullSample, IDLE, path, state } from '../api.js';
 import { IoCharts } from '../charts.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';

@@ -1,6 +1,6 @@
 // One volume: its I/O, its attachment, its replicas, and the tree of its snapshots and clones.
 
-import { IDLE, fullSample, get, getAll, now, ownProject, path, state } from '../api.js';
+import { fullSample, get, getAll, IDLE, now, ownProject, path, state } from '../api.js';
 import { attachCard } from '../attach.js';
 import { IoCharts } from '../charts.js';
 import { h } from '../dom.js';

@@ -1,7 +1,7 @@
 // Users and API tokens.
 
 import { get, getAll, hex, now, onRevision, path, randomHex, request, state } from '../api.js';
-import { CUT_OFF_ADVICE, byName, copyable, field, select, task, textField } from '../dialog.js';
+import { byName, CUT_OFF_ADVICE, copyable, field, select, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { action, actionColumn, badge, effects, listCard, muted } from '../widgets.js';
