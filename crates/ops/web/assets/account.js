@@ -1,6 +1,6 @@
 // The ways to log in, the dialog for a fresh login, and the user's own password and second factor.
 
-import { changes, get, notify, REVOCATION_NOT_IN_FORCE, request, state } from './api.js';
+import { changes, get, notify, openSession, REVOCATION_NOT_IN_FORCE, request, state } from './api.js';
 import { field, openDialog, textInput, toast } from './dialog.js';
 import { h } from './dom.js';
 
@@ -31,7 +31,7 @@ export async function withToken(text) {
   const token = text.trim();
   const invalid = { message: 'this token is not valid', cause: 'it may be mistyped, revoked or expired.' };
   if (!/^[\w-]+$/.test(token)) throw invalid;
-  return request('POST', '/session', null, { authorization: `Bearer ${token}` }).catch((error) => {
+  return openSession(token).catch((error) => {
     throw error.status === 401 ? invalid : error;
   });
 }
@@ -59,7 +59,7 @@ export function returnFromProvider() {
 export function logInAgain() {
   const { name, method } = state.login;
   const { fields, logIn, note } = {
-    password: { fields: passwordFields(), logIn: (values) => withPassword({ name, ...values }) },
+    password: { fields: passwordFields(), logIn: ({ password, code }) => withPassword({ name, password, code }) },
     token: { fields: tokenField(), logIn: ({ token }) => withToken(token) },
     oidc: { logIn: () => withProvider(true), note: ' Repeat it when you are back from your provider.' },
   }[method];
@@ -80,13 +80,13 @@ export function logInAgain() {
 }
 
 /** Sends a request that ends all sessions of the user, and leaves for the login page. */
-async function changeOwnLogin(method, target, body) {
+async function changeOwnLogin(change) {
   // The response waits for all daemons, so the page may have left by then, and the user may be logging in again.
   let hasLeft = false;
   changes.addEventListener('logout', () => (hasLeft = true), { once: true });
   const leave = () => hasLeft || notify('logout');
   try {
-    await request(method, target, body);
+    await change();
     leave();
   } catch (error) {
     if (error.code === REVOCATION_NOT_IN_FORCE) leave();
@@ -101,7 +101,7 @@ export function changePassword() {
     fields: newPasswordFields(),
     submit: 'Change',
     async run(values) {
-      await changeOwnLogin('PUT', '/account/password', { password: newPassword(values) });
+      await changeOwnLogin(() => request('PUT', '/account/password', { password: newPassword(values) }));
       return 'Changed your password';
     },
   });
@@ -125,7 +125,7 @@ function addApp({ secret, qr_rows }) {
     fields: [qrCode(qr_rows), field('Code from the app', codeInput(true))],
     submit: 'Set up',
     async run({ code }) {
-      await changeOwnLogin('PUT', '/account/totp', { secret, code });
+      await changeOwnLogin(() => request('PUT', '/account/totp', { secret, code }));
       return 'Set up the authenticator app. Log in with its next code.';
     },
   });
@@ -137,7 +137,7 @@ function removeApp() {
     text: 'This ends all your sessions. Your password alone is then enough to log in.',
     submit: 'Remove',
     async run() {
-      await changeOwnLogin('DELETE', '/account/totp');
+      await changeOwnLogin(() => request('DELETE', '/account/totp'));
       return 'Removed the authenticator app';
     },
   });

@@ -53,23 +53,38 @@ export const now = () => Date.now() + state.clockOffsetMs;
 /** A template tag that encodes its values for a URL. */
 export const path = (strings, ...values) => String.raw(strings, ...values.map(encodeURIComponent));
 
-/** Returns a query string without the parameters that are empty. */
+/** Returns a query string without the parameters that are null, undefined or the empty string. */
 export function query(parameters) {
-  const text = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)).toString();
+  const pairs = Object.entries(parameters).map(([key, value]) => [key, String(value ?? '')]);
+  const text = new URLSearchParams(pairs.filter(([, value]) => value)).toString();
   return text && `?${text}`;
 }
 
 /** `logInAgain` resolves to whether the user has made the session fresh. */
 export const hooks = { logInAgain: async () => false };
 
-/** Sends a request. It rejects with an object that has `message`, `cause` and `remedy`. */
-export async function request(method, target, body, headers = {}) {
+/** Puts each field of a request where the server expects it: into the route's path, the query or the body. */
+function encode(method, route, fields, isDryRun) {
+  const rest = { ...fields };
+  const filled = route.replace(/{(\w+)}/g, (_, key) => {
+    // A URL with the word "undefined" could name another object.
+    if (rest[key] === undefined || rest[key] === null) throw new Error(`${method} ${route} lacks its ${key}`);
+    delete rest[key];
+    return encodeURIComponent(String(fields[key]));
+  });
+  const flags = isDryRun ? { dry_run: true } : {};
+  if (method === 'GET' || method === 'DELETE') return { target: filled + query({ ...rest, ...flags }) };
+  return { target: filled + query(flags), body: Object.keys(rest).length > 0 ? JSON.stringify(rest) : undefined };
+}
+
+async function send(method, route, fields, { headers = {}, isDryRun = false } = {}) {
+  const { target, body } = encode(method, route, fields, isDryRun);
   let response, json;
   try {
     response = await fetch(`/api/v1${target}`, {
       method,
       headers: body ? { ...headers, 'content-type': 'application/json' } : headers,
-      body: body && JSON.stringify(body),
+      body,
       signal: AbortSignal.timeout(method === 'GET' ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS),
     });
     json = response.status === 204 ? null : await response.json();
@@ -78,20 +93,30 @@ export async function request(method, target, body, headers = {}) {
     throw { message: 'metad did not respond', remedy };
   }
   if (method !== 'GET') state.changeCount++;
-  if (json?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain())) return request(method, target, body, headers);
+  if (json?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain()))
+    return send(method, route, fields, { headers, isDryRun });
   if (response.status === 401 && state.login && !headers.authorization) notify('logout');
   if (!response.ok) throw { ...json, status: response.status };
   return json;
 }
 
-export const get = (target) => request('GET', target);
+/**
+ * Makes a call, such as `request('POST', '/volumes/{name}/grow', { name, size_bytes })`. The route is spelled as in the
+ * schema. It rejects with an object that has `message`, `cause` and `remedy`.
+ */
+export const request = (method, route, ...[fields]) => send(method, route, fields);
+
+export const get = (route, ...[fields]) => send('GET', route, fields);
 
 /** Fetches several routes at once, and merges their responses. */
-export const getAll = async (...targets) => Object.assign({}, ...(await Promise.all(targets.map(get))));
+export const getAll = async (...routes) =>
+  Object.assign({}, ...(await Promise.all(routes.map((route) => send('GET', route, {})))));
 
 /** Rejects as the change would, and changes nothing. */
-export const dryRun = (method, target, body) =>
-  request(method, `${target}${target.includes('?') ? '&' : '?'}dry_run=true`, body);
+export const dryRun = (method, route, fields) => send(method, route, fields, { isDryRun: true });
+
+/** Exchanges a token for a session cookie. */
+export const openSession = (token) => send('POST', '/session', {}, { headers: { authorization: `Bearer ${token}` } });
 
 export const hex = (bytes) => Array.from(new Uint8Array(bytes), (byte) => byte.toString(16).padStart(2, '0')).join('');
 export const randomHex = (length) => hex(crypto.getRandomValues(new Uint8Array(length)));
@@ -154,7 +179,7 @@ function summarize({ status, nodes, drives, volumes, metads, ...sample }) {
 
 /** Returns the latest sample with all nodes, drives and active volumes. It needs no leader. */
 export async function fullSample() {
-  const { sample } = await get('/overview?details=true');
+  const { sample } = await get('/overview', { details: true });
   if (!sample) throw { message: 'this metad has not reached a leader since it started' };
   return sample;
 }

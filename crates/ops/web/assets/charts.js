@@ -1,6 +1,6 @@
 // Charts of the history, drawn by uPlot.
 
-import { get, path, query } from './api.js';
+import { get } from './api.js';
 import { h, patch } from './dom.js';
 import * as format from './format.js';
 import { segments } from './widgets.js';
@@ -148,13 +148,18 @@ function isolated(values) {
 /** Fetches a history no more often than it changes visibly. */
 export class History {
   data = null;
-  #target;
+  #fetchRange;
+  #range;
   #expiresMs = 0;
 
-  async load(target) {
-    if (target === this.#target && Date.now() < this.#expiresMs) return;
-    this.data = await get(target);
-    this.#target = target;
+  constructor(fetchRange) {
+    this.#fetchRange = fetchRange;
+  }
+
+  async load(range) {
+    if (range === this.#range && Date.now() < this.#expiresMs) return;
+    this.data = await this.#fetchRange(range);
+    this.#range = range;
     this.#expiresMs = Date.now() + 1000 * Math.min(this.data.step_seconds - 2, 60);
   }
 }
@@ -164,8 +169,7 @@ let ioRange = 'live';
 
 /** The charts of IOPS, throughput and latency. `subject` has the query parameter that selects whose I/O they show. */
 export class IoCharts {
-  #subject;
-  #history = new History();
+  #history;
   #charts;
 
   constructor(subject = {}) {
@@ -174,7 +178,11 @@ export class IoCharts {
       { field: `write_${field}`, label: 'Write', color: 'write', filled },
     ];
     const p99 = { field: 'p99_latency_seconds', label: 'p99', color: 'muted', dashed: true };
-    this.#subject = subject;
+    const { volume, node, drive } = subject;
+    // A project's members may use only the route of a volume.
+    this.#history = new History((range) =>
+      volume ? get('/volumes/{name}/history', { name: volume, range }) : get('/history/io', { node, drive, range }),
+    );
     this.#charts = [
       { series: pair('iops', true), unit: format.iops, floor: 10 },
       { series: pair('bytes_per_second', true), unit: format.throughput, floor: 2 ** 16, binary: true },
@@ -183,10 +191,7 @@ export class IoCharts {
   }
 
   load() {
-    const { volume } = this.#subject;
-    // A project's members may use only this route.
-    if (volume) return this.#history.load(path`/volumes/${volume}/history?range=${ioRange}`);
-    return this.#history.load(`/history/io${query({ ...this.#subject, range: ioRange })}`);
+    return this.#history.load(ioRange);
   }
 
   rangePicker(reload) {

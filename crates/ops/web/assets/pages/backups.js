@@ -276,8 +276,10 @@ export function open({ reload }) {
     title: 'Backups',
     needsLeader: true,
     async load() {
-      const routes = ownProject() ? [] : ['/repositories', '/backups', '/drills', '/standbys', '/tiers'];
-      [data, { volumes: coverage }] = await Promise.all([getAll('/jobs', ...routes), get('/backup-coverage')]);
+      const lists = ownProject()
+        ? get('/jobs')
+        : getAll('/jobs', '/repositories', '/backups', '/drills', '/standbys', '/tiers');
+      [data, { volumes: coverage }] = await Promise.all([lists, get('/backup-coverage')]);
     },
     view,
   };

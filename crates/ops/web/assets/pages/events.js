@@ -35,7 +35,7 @@ export function open({ reload }) {
   async function load() {
     const after = events.at(-1)?.number ?? 0;
     if (after >= state.overview.cluster.last_event) return;
-    events = [...events, ...(await get(`/events?after=${after}&limit=${LOG_LENGTH}`)).events].slice(-LOG_LENGTH);
+    events = [...events, ...(await get('/events', { after, limit: LOG_LENGTH })).events].slice(-LOG_LENGTH);
   }
 
   function view() {

@@ -1,6 +1,6 @@
 // The guests of Proxmox VE, each with its disks.
 
-import { get, ownProject, query } from '../api.js';
+import { get, ownProject } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { backUpGuest, groupByGuest, rewindGuest, snapshotGuest } from '../tasks/guests.js';
@@ -9,7 +9,7 @@ import { action, badge, empty, heading, muted, nodeLink, searchBox, table, volum
 const SHOWN_MAX = 100;
 const PAGE_MAX = 1000;
 
-const findDisks = (offset, limit) => get(`/search/volumes${query({ selector: 'pve.owner,pve.guest', offset, limit })}`);
+const findDisks = (offset, limit) => get('/search/volumes', { selector: 'pve.owner,pve.guest', offset, limit });
 
 export const isRelevant = async () => (await findDisks(0, 1)).total > 0;
 

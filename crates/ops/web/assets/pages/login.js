@@ -18,7 +18,7 @@ export function openLogin({ enter, draw, error, invited }) {
   const forms = {
     password: {
       fields: [nameField(), account.passwordFields()],
-      logIn: (values) => account.withPassword({ ...values, name: values.name.trim() }),
+      logIn: ({ name, password, code }) => account.withPassword({ name: name.trim(), password, code }),
       hint: ['To get a login, run this on a host of the cluster:', 'blockctl user invite NAME --role admin'],
     },
     token: { fields: account.tokenField(), logIn: ({ token }) => account.withToken(token) },

@@ -40,7 +40,7 @@ const EVENTS_SHOWN = 6;
 export function open({ reload }) {
   const start = guidedStart(reload);
   const charts = new IoCharts();
-  const capacityHistory = new History();
+  const capacityHistory = new History((range) => get('/history/capacity', { range }));
   const capacityChart = new Chart({
     series: [
       { field: 'stored_bytes', label: 'Stored', color: 'read', filled: true },
@@ -56,7 +56,7 @@ export function open({ reload }) {
   async function loadCapacity() {
     let range;
     for (range of capacityRange ? [capacityRange] : CAPACITY_RANGES.toReversed()) {
-      await capacityHistory.load(`/history/capacity?range=${range}`);
+      await capacityHistory.load(range);
       if (capacityHistory.data.time_ms.length >= POINTS_MIN) break;
     }
     capacityRange ??= range;
@@ -66,7 +66,7 @@ export function open({ reload }) {
   async function loadEvents() {
     const { outage, cluster } = state.overview;
     if (!outage && events.at(-1)?.number !== cluster.last_event)
-      ({ events } = await get(`/events?limit=${EVENTS_SHOWN}`));
+      ({ events } = await get('/events', { limit: EVENTS_SHOWN }));
   }
 
   function view() {

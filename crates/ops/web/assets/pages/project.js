@@ -1,6 +1,6 @@
 // The overview for a member of a project.
 
-import { get, isProjectAdmin, ownProject, path, state } from '../api.js';
+import { get, isProjectAdmin, ownProject, state } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { editDefinition } from '../tasks/catalog.js';
@@ -26,10 +26,10 @@ export function open() {
 
   async function load() {
     [project, space, { volumes }] = await Promise.all([
-      get(path`/projects/${name}`),
+      get('/projects/{name}', { name }),
       // The call fails if the project's defaults fit no pool. The page must still let its administrator correct them.
       get('/capacity').catch(() => null),
-      get('/search/volumes?sort=iops&limit=10'),
+      get('/search/volumes', { sort: 'iops', limit: 10 }),
     ]);
   }
 

@@ -1,6 +1,6 @@
 // One volume: its I/O, its attachment, its replicas, and the tree of its snapshots and clones.
 
-import { fullSample, get, getAll, IDLE, now, ownProject, path, state } from '../api.js';
+import { fullSample, get, IDLE, now, ownProject, path, state } from '../api.js';
 import { attachCard } from '../attach.js';
 import { IoCharts } from '../charts.js';
 import { h } from '../dom.js';
@@ -65,7 +65,7 @@ async function fetchTree(root) {
   // The iteration also visits the clones that it adds.
   for (const name of tree.keys()) {
     if (fetched++ === TREE_VOLUMES_MAX) break;
-    const { snapshots } = await get(path`/volumes/${name}/snapshots`).catch((error) => {
+    const { snapshots } = await get('/volumes/{volume}/snapshots', { volume: name }).catch((error) => {
       if (error.status !== 404) throw error;
       return { snapshots: [] };
     });
@@ -80,7 +80,16 @@ async function fetchTree(root) {
 /** Returns the parts of a sample that the page needs. A project's members see no drives. */
 async function fetchSample(name) {
   if (!ownProject()) return fullSample();
-  return { drives: [], volumes: (await get(path`/search/volumes?search=${name}`)).volumes };
+  return { drives: [], volumes: (await get('/search/volumes', { search: name })).volumes };
+}
+
+async function fetchBackups(volume) {
+  const [{ repositories }, { volumes }, { drills }] = await Promise.all([
+    get('/repositories'),
+    get('/backups', { volume }),
+    get('/drills', { volume }),
+  ]);
+  return { repositories, volumes, drills };
 }
 
 export function open({ name, reload }) {
@@ -89,7 +98,7 @@ export function open({ name, reload }) {
   let volume, sample, settings, tree, treeVersion, backups, nodes;
 
   async function load() {
-    [volume, sample] = await Promise.all([get(path`/volumes/${name}`), fetchSample(name)]);
+    [volume, sample] = await Promise.all([get('/volumes/{name}', { name }), fetchSample(name)]);
     const version = [
       volume.snapshots,
       state.overview?.cluster.last_event,
@@ -97,15 +106,17 @@ export function open({ name, reload }) {
       Math.floor(Date.now() / TREE_INTERVAL_MS),
     ].join();
     const loadTree = async () => {
-      ({ properties: settings, nodes } = await getAll(path`/volumes/${name}/properties`, '/storage'));
+      [{ properties: settings }, { nodes }] = await Promise.all([
+        get('/volumes/{name}/properties', { name }),
+        get('/storage'),
+      ]);
       tree = await fetchTree(name);
       treeVersion = version;
     };
     const loadBackups = async () => {
-      const routes = ['/repositories', path`/backups?volume=${name}`, path`/drills?volume=${name}`];
       // The rest of the page works even if the backups cannot be listed.
       const none = { repositories: [], volumes: [], drills: [] };
-      backups = ownProject() ? none : await getAll(...routes).catch(() => none);
+      backups = ownProject() ? none : await fetchBackups(name).catch(() => none);
     };
     await Promise.all([charts.load(), loadBackups(), version !== treeVersion && loadTree()]);
   }

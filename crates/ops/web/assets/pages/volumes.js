@@ -22,7 +22,7 @@ import {
 
 const PAGE_SIZE = 50;
 const FILTERS = [
-  ['', 'All'],
+  [null, 'All'],
   ['attached', 'Attached'],
   ['detached', 'Detached'],
   ['unhealthy', 'Unhealthy'],
@@ -74,21 +74,26 @@ const COLUMNS = [
 ];
 
 export function open({ parameters, reload }) {
-  const [search, filter, sort, reverse] = ['search', 'filter', 'sort', 'reverse'].map(
-    (name) => parameters.get(name) ?? '',
-  );
-  const selection = { search, filter, sort: sort || 'iops', reverse, offset: Number(parameters.get('offset')) };
+  const search = parameters.get('search') ?? '';
+  const selection = {
+    search,
+    filter: parameters.get('filter') || null,
+    sort: parameters.get('sort') || 'iops',
+    reverse: parameters.get('reverse') === 'true',
+    offset: Number(parameters.get('offset')),
+  };
   let [shown, list] = [null, null];
 
   function select(change) {
     Object.assign(selection, { offset: 0 }, change);
-    history.replaceState(null, '', `#/volumes${query(selection)}`);
+    const chosen = Object.entries(selection).filter(([, value]) => value);
+    history.replaceState(null, '', `#/volumes${query(Object.fromEntries(chosen))}`);
     reload();
   }
 
   async function load() {
-    const target = `/search/volumes${query({ ...selection, limit: PAGE_SIZE })}`;
-    const fresh = await get(target);
+    const target = query(selection);
+    const fresh = await get('/search/volumes', { ...selection, limit: PAGE_SIZE });
     if (!fresh.volumes.length && selection.offset) {
       selection.offset = 0;
       return load();

@@ -1,6 +1,6 @@
 // The targets to which the cluster sends alerts.
 
-import { get, path, request } from '../api.js';
+import { get, request } from '../api.js';
 import { field, folded, optionalField, secretField, select, task, textArea, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import { action, actionColumn, badge, listCard } from '../widgets.js';
@@ -14,7 +14,7 @@ const SCHEMES = [
 ];
 
 const sendTest = (name) =>
-  request('POST', path`/alert-targets/${name}/test`).then(() => `Sent a test message to ${name}`);
+  request('POST', '/alert-targets/{name}/test', { name }).then(() => `Sent a test message to ${name}`);
 
 function mailFields(values, old) {
   const [scheme, server] = old?.kind === 'email' ? old.origin.split('://') : [];
@@ -55,7 +55,8 @@ export const setAlertTarget = task(async (old) => {
       const name = savedName ?? values.name;
       if (!savedName && targets.some((target) => target.name === name))
         throw { message: `target ${name} exists already`, remedy: 'choose another name' };
-      await request('PUT', path`/alert-targets/${name}`, {
+      await request('PUT', '/alert-targets/{name}', {
+        name,
         kind: values.kind,
         url: values.url ?? `${values.scheme}://${values.server.trim()}`,
         from: values.from,
@@ -88,7 +89,7 @@ const remove = task(({ name }) => ({
   text: 'It gets no further alerts, and the cluster forgets its address and its password.',
   confirm: name,
   submit: 'Remove',
-  run: () => request('DELETE', path`/alert-targets/${name}`).then(() => `Removed target ${name}`),
+  run: () => request('DELETE', '/alert-targets/{name}', { name }).then(() => `Removed target ${name}`),
 }));
 
 const COLUMNS = [

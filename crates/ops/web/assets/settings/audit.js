@@ -1,6 +1,6 @@
 // The audit log. The server filters it.
 
-import { get, onRevision, query } from '../api.js';
+import { get, onRevision } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { muted, searchBox, segments, table } from '../widgets.js';
@@ -42,7 +42,7 @@ export function open({ reload }) {
 
   const older = () => choose({ limit: selection.limit + PAGE_SIZE });
   return {
-    load: () => (load ??= onRevision(async () => ({ records } = await get(`/audit${query(selection)}`))))(),
+    load: () => (load ??= onRevision(async () => ({ records } = await get('/audit', selection))))(),
     view: () =>
       h(
         'section.card',

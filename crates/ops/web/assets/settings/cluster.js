@@ -1,6 +1,6 @@
 // The settings of the cluster.
 
-import { get, onRevision, path, request } from '../api.js';
+import { get, onRevision, request } from '../api.js';
 import { field, select, task, textInput } from '../dialog.js';
 import { h } from '../dom.js';
 import { actionColumn, adminAction, muted, table } from '../widgets.js';
@@ -21,7 +21,7 @@ const edit = task(({ key, value, description, values, choices, default_value: in
   ),
   submit: 'Save',
   async run(form) {
-    const { settings } = await request('PUT', path`/settings/${key}`, { value: form.value.trim() });
+    const { settings } = await request('PUT', '/settings/{key}', { key, value: form.value.trim() });
     return `Set ${key} to ${settings[key]}`;
   },
 }));

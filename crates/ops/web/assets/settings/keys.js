@@ -1,6 +1,6 @@
 // The keys of encrypted volumes and of backups.
 
-import { dryRun, getAll, now, onRevision, path, request } from '../api.js';
+import { dryRun, getAll, now, onRevision, request } from '../api.js';
 import { download, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -44,13 +44,13 @@ const rotateKeys = task(() => ({
 }));
 
 const eraseKey = task(async ({ id }) => {
-  await dryRun('DELETE', path`/keys/${id}`);
+  await dryRun('DELETE', '/keys/{id}', { id });
   return {
     title: `Erase key ${id}`,
     text: 'No volume needs this key. Data that was encrypted with it becomes unreadable, unless an export has the key.',
     confirm: id,
     submit: 'Erase',
-    run: () => request('DELETE', path`/keys/${id}`).then(() => `Erased key ${id}`),
+    run: () => request('DELETE', '/keys/{id}', { id }).then(() => `Erased key ${id}`),
   };
 });
 

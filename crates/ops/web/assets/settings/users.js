@@ -1,6 +1,6 @@
 // Users and API tokens.
 
-import { get, getAll, hex, now, onRevision, path, randomHex, request, state } from '../api.js';
+import { get, getAll, hex, now, onRevision, randomHex, request, state } from '../api.js';
 import { byName, CUT_OFF_ADVICE, copyable, field, select, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -39,11 +39,11 @@ async function roleFields(current = 'viewer') {
 
 const roleOf = ({ role, project }) => (project ? `${role}:${project}` : role);
 
-async function invite(name, body) {
-  const invitation = await request('POST', path`/users/${name}/invite`, body);
+async function invite(fields) {
+  const invitation = await request('POST', '/users/{name}/invite', fields);
   const unreached = invitation.not_in_force.join(', ');
   return {
-    title: `Send this link to ${name}`,
+    title: `Send this link to ${fields.name}`,
     text: `Its holder chooses the password. It works once, until ${format.timestamp(invitation.expires_ms)}, and is not shown again.`,
     fields: [
       copyable(location.origin + invitation.path),
@@ -60,7 +60,7 @@ const addUser = task(async (users) => ({
   async run(values) {
     if (users.some(({ name }) => name === values.name))
       throw { message: `user ${values.name} exists already`, remedy: 'choose another name' };
-    return invite(values.name, { role: roleOf(values) });
+    return invite({ name: values.name, role: roleOf(values) });
   },
 }));
 
@@ -73,7 +73,7 @@ const inviteAgain = task((user) => ({
     : 'You get a new link for the user.',
   confirm: hasPassword(user) && user.name,
   submit: 'Create link',
-  run: () => invite(user.name, { reset: hasPassword(user) }),
+  run: () => invite({ name: user.name, reset: hasPassword(user) }),
 }));
 
 const changeRole = task(async ({ name, role }) => ({
@@ -82,7 +82,7 @@ const changeRole = task(async ({ name, role }) => ({
   fields: await roleFields(role),
   submit: 'Save',
   run: (values) =>
-    request('PATCH', path`/users/${name}`, { role: roleOf(values) }).then(
+    request('PATCH', '/users/{name}', { name, role: roleOf(values) }).then(
       () => `User ${name} is now ${roleOf(values)}`,
     ),
 }));
@@ -98,7 +98,7 @@ const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate })
   ),
   confirm: name,
   submit: 'Delete',
-  run: () => request('DELETE', path`/users/${name}`).then(() => `Deleted user ${name}`),
+  run: () => request('DELETE', '/users/{name}', { name }).then(() => `Deleted user ${name}`),
 }));
 
 const createToken = task(async (users) => ({
@@ -131,7 +131,7 @@ const revokeToken = task(({ name }) => ({
   text: 'Programs that use it lose their access, and the sessions that were opened with it end.',
   confirm: name,
   submit: 'Revoke',
-  run: () => request('DELETE', path`/tokens/${name}`).then(() => `Revoked token ${name}`),
+  run: () => request('DELETE', '/tokens/{name}', { name }).then(() => `Revoked token ${name}`),
 }));
 
 const expiry = (ms) => (ms < now() ? badge('expired') : `Until ${format.timestamp(ms).slice(0, 10)}`);

@@ -1,6 +1,6 @@
 // The dialogs for repositories, backups and restores.
 
-import { dryRun, get, ownProject, path, randomHex, request } from '../api.js';
+import { dryRun, get, ownProject, randomHex, request } from '../api.js';
 import {
   byName,
   checkbox,
@@ -118,7 +118,8 @@ export const editRepository = task(async (name) => {
     submit: 'Test and save',
     async run(values, show) {
       const endpoint = changed(values.endpoint, old.s3_endpoint);
-      const accepted = await request('PATCH', path`/repositories/${name}`, {
+      const accepted = await request('PATCH', '/repositories/{name}', {
+        name,
         url: changed(values.url.trim(), old.url),
         s3_endpoint: endpoint,
         s3_region: changed(values.region, old.s3_region),
@@ -139,16 +140,15 @@ export const testRepository = task((name) => ({
   fields: checkbox('Also read and verify all data', 'verify', {}, 'This downloads every backup.'),
   submit: 'Test',
   async run({ verify }, show) {
-    await finish(await request('POST', path`/repositories/${name}/scan`), show);
+    await finish(await request('POST', '/repositories/{name}/scan', { name }), show);
     if (!verify) return checkNodes(name, `Repository ${name} is readable`);
     const { jobs } = await request('POST', '/backups/verify', { repository: name });
-    return jobDialog(await get(path`/jobs/${jobs[0]}`));
+    return jobDialog(await get('/jobs/{job}', { job: jobs[0] }));
   },
 }));
 
 export const removeRepository = task(async ({ name, url, backups, volumes }) => {
-  const target = path`/repositories/${name}`;
-  await dryRun('DELETE', target);
+  await dryRun('DELETE', '/repositories/{name}', { name });
   const { key } = await request('POST', '/repository-access', { repository: name });
   return {
     title: `Remove repository ${name}`,
@@ -156,7 +156,7 @@ export const removeRepository = task(async ({ name, url, backups, volumes }) => 
     fields: [folded('Show the key', copyable(key, `${name}.key`)), storedBox()],
     confirm: name,
     submit: 'Remove',
-    run: () => request('DELETE', target).then(() => `Removed repository ${name}`),
+    run: () => request('DELETE', '/repositories/{name}', { name }).then(() => `Removed repository ${name}`),
   };
 });
 
@@ -202,7 +202,7 @@ export const backUp = task(async ({ volume, repository: proposed }) => ({
 /** Takes a row of `/backups` or `/backup-coverage`. */
 export const restoreBackup = task(async ({ repository, volume, backup: newest, state }) => {
   // Several volumes may have had the name. The lineage tells their backups apart.
-  const { backups } = await get(path`/backups/${repository}/${volume}`);
+  const { backups } = await get('/backups/{repository}/{name}', { repository, name: volume });
   const others = backups.filter(
     ({ id, lineage }) => id !== newest.id && (!newest.lineage || lineage === newest.lineage),
   );
@@ -227,7 +227,8 @@ export const releaseFromBackups = task((name) => ({
   title: `Leave ${name} unprotected`,
   text: 'The cluster stops warning that no schedule selects this volume any more. Its backups are kept.',
   submit: 'Stop warning',
-  run: () => request('POST', path`/volumes/${name}/release-from-backups`).then(() => `Volume ${name} needs no backups`),
+  run: () =>
+    request('POST', '/volumes/{name}/release-from-backups', { name }).then(() => `Volume ${name} needs no backups`),
 }));
 
 export const reviewDeletions = task(async () => ({

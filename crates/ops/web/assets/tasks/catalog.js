@@ -1,6 +1,6 @@
 // The dialogs for properties, projects, classes and pools. The server describes the properties.
 
-import { dryRun, get, getAll, path, request } from '../api.js';
+import { dryRun, get, getAll, request } from '../api.js';
 import { byName, checkbox, field, folded, select, task, textField } from '../dialog.js';
 import * as format from '../format.js';
 import { effects } from '../widgets.js';
@@ -16,7 +16,7 @@ const RISKS = {
   rewind: 'With a shorter history, the older minutes are deleted.',
   class: 'The limits and the length of the rewind history follow the class.',
 };
-const ROUTES = { project: '/projects', class: '/classes' };
+const ROUTES = { project: '/projects', class: '/classes', pool: '/pools', volume: '/volumes' };
 
 /** The part of a form that edits the properties `own`. `inherited` describes the value of a property that is not set. */
 async function propertyForm(owner, own, inherited) {
@@ -64,7 +64,7 @@ async function propertyForm(owner, own, inherited) {
   };
 }
 
-function editDialog({ kind, name, target, form, risks, text }) {
+function editDialog({ kind, name, form, risks, text }) {
   return {
     title: `Edit ${kind} ${name}`,
     text,
@@ -73,21 +73,21 @@ function editDialog({ kind, name, target, form, risks, text }) {
     submit: 'Save',
     async run(values) {
       if (!form.changed(values).length) return 'Nothing has changed';
-      await request('PATCH', target, { properties: form.changes(values) });
+      await request('PATCH', `${ROUTES[kind]}/{name}`, { name, properties: form.changes(values) });
       return `Changed ${kind} ${name}`;
     },
   };
 }
 
 export const editVolume = task(async (name) => {
-  const { properties } = await get(path`/volumes/${name}/properties`);
+  const { properties } = await get('/volumes/{name}/properties', { name });
   const local = Object.entries(properties).filter(([, { source }]) => source === 'local');
   const own = Object.fromEntries(local.map(([key, { value }]) => [key, value]));
   const inherited = ({ key }) =>
     key in own ? 'inherited' : properties[key === 'expires_after' ? 'expires' : key]?.value;
   const form = await propertyForm('volume', own, inherited);
   const text = 'An empty field takes its value from the class or the project.';
-  return editDialog({ kind: 'volume', name, target: path`/volumes/${name}`, form, risks: RISKS, text });
+  return editDialog({ kind: 'volume', name, form, risks: RISKS, text });
 });
 
 const defaultOf = (property) => property.default_value;
@@ -114,7 +114,6 @@ export const editDefinition = task(async (kind, { name, properties, volumes }) =
   editDialog({
     kind,
     name,
-    target: ROUTES[kind] + path`/${name}`,
     form: await propertyForm(kind, properties, defaultOf),
     risks: { rewind: RISKS.rewind, expires_after: RISKS.expires_after },
     text: `It has ${format.count(volumes, 'volume')}. Limits, growth and the rewind history change at once. The other properties apply to new volumes.`,
@@ -123,8 +122,7 @@ export const editDefinition = task(async (kind, { name, properties, volumes }) =
 
 /** `kind` is `project`, `class` or `pool`. */
 export const deleteDefinition = task(async (kind, name) => {
-  const target = (ROUTES[kind] ?? '/pools') + path`/${name}`;
-  await dryRun('DELETE', target);
+  await dryRun('DELETE', `${ROUTES[kind]}/{name}`, { name });
   return {
     title: `Delete ${kind} ${name}`,
     text: [
@@ -133,7 +131,7 @@ export const deleteDefinition = task(async (kind, name) => {
     ],
     confirm: name,
     submit: 'Delete',
-    run: () => request('DELETE', target).then(() => `Deleted ${kind} ${name}`),
+    run: () => request('DELETE', `${ROUTES[kind]}/{name}`, { name }).then(() => `Deleted ${kind} ${name}`),
   };
 });
 
@@ -173,7 +171,8 @@ export const assignDrives = task(async (name) => {
     async run(values) {
       const pool = name ?? values.name;
       const ids = drives.map(({ id }) => id).filter((id) => values[`drive:${id}`]);
-      const { job } = await request('POST', path`/pools/${pool}/drives`, {
+      const { job } = await request('POST', '/pools/{pool}/drives', {
+        pool,
         drives: ids,
         create: !name,
         keep_data: Boolean(values.keep),
@@ -189,7 +188,7 @@ export const moveVolume = task(async ({ name, pool: placement }) => ({
   fields: field('Pool', select('pool', byName((await get('/pools')).pools), placement?.name)),
   submit: 'Move',
   async run({ pool }) {
-    const { job } = await request('POST', path`/volumes/${name}/move`, { pool });
+    const { job } = await request('POST', '/volumes/{name}/move', { name, pool });
     return job ? jobDialog(job) : `Volume ${name} is in pool ${pool}`;
   },
 }));

@@ -1,7 +1,7 @@
 // The guests of Proxmox VE, which its plugin describes in the labels of their volumes, and the dialogs that act on all
 // disks of one guest.
 
-import { get, path, request } from '../api.js';
+import { get, request } from '../api.js';
 import { openDialog, toast } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -152,7 +152,7 @@ async function rewind(guest, disks, values) {
 export function rewindGuest(listed) {
   openGuestDialog('Rewind', listed, async (guest) => {
     checkState(guest);
-    const disks = await Promise.all(guest.disks.map(({ name }) => get(path`/volumes/${name}`)));
+    const disks = await Promise.all(guest.disks.map(({ name }) => get('/volumes/{name}', { name })));
     const ranges = disks.flatMap(rangesOf);
     if (!ranges.length) throw { message: 'its disks have no history. To record one, set their property rewind' };
     return {

@@ -1,6 +1,6 @@
 // The dialogs for hosts and drives.
 
-import { dryRun, get, getAll, now, path, request, state } from '../api.js';
+import { dryRun, get, getAll, now, request, state } from '../api.js';
 import { byName, checkbox, copyable, field, folded, select, task } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -38,7 +38,7 @@ const isDiskOf = (drive, device) => Boolean(device.serial) && device.serial === 
 async function findDevices(names, replaced) {
   const problems = [];
   const list = (node) =>
-    get(path`/nodes/${node}/devices`).then(
+    get('/nodes/{node}/devices', { node }).then(
       ({ devices }) => devices.map((device) => ({ ...device, node, label: `${device.path} on ${node}` })),
       (error) => {
         problems.push(
@@ -61,8 +61,6 @@ async function findDevices(names, replaced) {
 }
 
 const deviceHint = (device) => [format.bytes(device.size_bytes), format.hardware(device)].filter(Boolean).join(', ');
-/** With the serial number, the node refuses if the path names another disk by now. */
-const deviceRequest = (device) => ({ path: device.path, serial: device.serial });
 const driveText = (drive) =>
   `${drive.path} on ${drive.node} (${format.hardware(drive.hardware) || format.bytes(drive.capacity_bytes)})`;
 
@@ -95,7 +93,13 @@ export const addDrives = task(async (node) => {
       const pool = values.pool === 'default' ? null : values.pool;
       for (const device of chosen) {
         show(h('p', `Formatting ${device.label}…`));
-        await request('POST', path`/nodes/${device.node}/devices`, { ...deviceRequest(device), pool });
+        // With the serial number, the node refuses if the path names another disk by now.
+        await request('POST', '/nodes/{node}/devices', {
+          node: device.node,
+          path: device.path,
+          serial: device.serial,
+          pool,
+        });
         added.add(device);
       }
       return `Added ${format.count(added.size, 'drive')}`;
@@ -104,7 +108,7 @@ export const addDrives = task(async (node) => {
 });
 
 export const replaceDrive = task(async (id) => {
-  const drive = await get(path`/drives/${id}`);
+  const drive = await get('/drives/{drive}', { drive: id });
   const { unused, notes } = await findDevices([drive.node], drive);
   const dialog = { title: `Replace drive ${id}`, text: `The old drive is ${driveText(drive)}.`, fields: notes };
   if (!unused.length) return dialog;
@@ -122,12 +126,15 @@ export const replaceDrive = task(async (id) => {
     ],
     confirm: 'format',
     submit: 'Replace',
-    run: ({ device }) => request('POST', path`/drives/${id}/replace`, deviceRequest(unused[device])).then(jobDialog),
+    run({ device }) {
+      const { path, serial } = unused[Number(device)];
+      return request('POST', '/drives/{drive}/replace', { drive: id, path, serial }).then(jobDialog);
+    },
   };
 });
 
 export const growDrive = task(async (id) => {
-  const drive = await get(path`/drives/${id}`);
+  const drive = await get('/drives/{drive}', { drive: id });
   return {
     title: `Grow drive ${id}`,
     text: `The drive is ${driveText(drive)}.`,
@@ -138,7 +145,7 @@ export const growDrive = task(async (id) => {
       'A drive cannot shrink again.',
     ),
     submit: 'Grow',
-    run: () => request('POST', path`/drives/${id}/grow`).then(() => `Drive ${id} uses its whole device`),
+    run: () => request('POST', '/drives/{drive}/grow', { drive: id }).then(() => `Drive ${id} uses its whole device`),
   };
 });
 
@@ -147,10 +154,11 @@ const drainDialog = (kind, id) => ({
   title: `Drain ${kind} ${id}`,
   text: `A background job moves all replicas off the ${kind}, which receives no new ones. The volumes stay available.`,
   submit: 'Drain',
-  run: () =>
-    request('POST', path`/${kind}s/${id}/drain`).then(
-      () => `Draining ${kind} ${id}. The Jobs page shows the progress.`,
-    ),
+  async run() {
+    if (kind === 'node') await request('POST', '/nodes/{node}/drain', { node: id });
+    else await request('POST', '/drives/{drive}/drain', { drive: id });
+    return `Draining ${kind} ${id}. The Jobs page shows the progress.`;
+  },
 });
 
 export const drain = task(drainDialog);
@@ -159,7 +167,11 @@ export const undrain = task((kind, id) => ({
   title: `Return ${kind} ${id} to service`,
   text: `A running drain stops, and the ${kind} accepts replicas again.`,
   submit: 'Return to service',
-  run: () => request('POST', path`/${kind}s/${id}/undrain`).then(() => `Returned ${kind} ${id} to service`),
+  async run() {
+    if (kind === 'node') await request('POST', '/nodes/{node}/undrain', { node: id });
+    else await request('POST', '/drives/{drive}/undrain', { drive: id });
+    return `Returned ${kind} ${id} to service`;
+  },
 }));
 
 const drainFirst = (kind, id, replicas) => ({
@@ -172,8 +184,7 @@ const drainFirst = (kind, id, replicas) => ({
 });
 
 export const removeDrive = task(async (id) => {
-  const target = path`/drives/${id}`;
-  const drive = await get(target);
+  const drive = await get('/drives/{drive}', { drive: id });
   if (drive.replicas > 0) return drainFirst('drive', id, drive.replicas);
   return {
     title: `Remove drive ${id}`,
@@ -182,8 +193,8 @@ export const removeDrive = task(async (id) => {
     submit: 'Remove',
     async run() {
       // Even an empty drive must first stop accepting replicas.
-      await request('POST', `${target}/drain`);
-      await request('DELETE', target);
+      await request('POST', '/drives/{drive}/drain', { drive: id });
+      await request('DELETE', '/drives/{drive}', { drive: id });
       location.hash = '#/nodes';
       return `Removed drive ${id}`;
     },
@@ -196,8 +207,11 @@ export const removeHost = task(async (name) => {
   const [node, metad] = [nodes, metads].map((all) => all.find((one) => one.name === name));
   if (node?.replicas > 0) return drainFirst('node', name, node.replicas);
   if (node?.up) throw { message: `node ${name} is still running`, remedy: 'switch its host off, and then remove it' };
-  if (node) await dryRun('DELETE', path`/nodes/${name}`);
-  const targets = [node && path`/nodes/${name}`, metad && path`/metads/${metad.id}`].filter(Boolean);
+  if (node) await dryRun('DELETE', '/nodes/{node}', { node: name });
+  const steps = [
+    node && (() => request('DELETE', '/nodes/{node}', { node: name })),
+    metad && (() => request('DELETE', '/metads/{id}', { id: metad.id })),
+  ].filter(Boolean);
   return {
     title: `Remove ${name}`,
     fields: effects(
@@ -211,7 +225,7 @@ export const removeHost = task(async (name) => {
     submit: 'Remove',
     async run() {
       // A second attempt continues with the part that has failed.
-      for (; targets.length > 0; targets.shift()) await request('DELETE', targets[0]);
+      for (; steps.length > 0; steps.shift()) await steps[0]();
       location.hash = '#/nodes';
       return `Removed ${name}`;
     },
@@ -219,7 +233,7 @@ export const removeHost = task(async (name) => {
 });
 
 export const startMaintenance = task(async (node) => {
-  const check = await get(path`/nodes/${node}/ok-to-stop`);
+  const check = await get('/nodes/{node}/ok-to-stop', { node });
   return {
     title: `Start the maintenance of ${node}`,
     text: 'Nothing is stopped. Until you end the maintenance, the replicas of the node are not rebuilt elsewhere, however long it is down.',
@@ -237,7 +251,7 @@ export const startMaintenance = task(async (node) => {
     ],
     submit: 'Start maintenance',
     run: () =>
-      request('PUT', path`/nodes/${node}/maintenance`, { on: true }).then(() => `Node ${node} is in maintenance`),
+      request('PUT', '/nodes/{node}/maintenance', { node, on: true }).then(() => `Node ${node} is in maintenance`),
   };
 });
 
@@ -246,7 +260,7 @@ export const endMaintenance = task((node) => ({
   text: 'If the node stays down, its replicas are rebuilt on other nodes.',
   submit: 'End maintenance',
   run: () =>
-    request('PUT', path`/nodes/${node}/maintenance`, { on: false }).then(() => `Ended the maintenance of ${node}`),
+    request('PUT', '/nodes/{node}/maintenance', { node, on: false }).then(() => `Ended the maintenance of ${node}`),
 }));
 
 export const balance = task(() => ({
@@ -256,28 +270,28 @@ export const balance = task(() => ({
   run: () => request('POST', '/balance').then(jobDialog),
 }));
 
-/** The leader describes a procedure's effects on the route that also starts it. */
-const procedure = task(async (target, dialog) => ({
-  ...dialog,
-  fields: effects(...(await get(target)).effects),
-  run: () => request('POST', target).then(jobDialog),
+export const reboot = task(async (node) => ({
+  title: `Reboot ${node}`,
+  text: node === state.overview.host && 'This host serves the page, so you must log in again afterwards.',
+  fields: effects(...(await get('/nodes/{node}/reboot', { node })).effects),
+  confirm: node,
+  submit: 'Reboot',
+  run: () => request('POST', '/nodes/{node}/reboot', { node }).then(jobDialog),
 }));
 
-export const reboot = (node) =>
-  procedure(path`/nodes/${node}/reboot`, {
-    title: `Reboot ${node}`,
-    text: node === state.overview.host && 'This host serves the page, so you must log in again afterwards.',
-    confirm: node,
-    submit: 'Reboot',
-  });
+export const shutDown = task(async () => ({
+  title: 'Shut the cluster down',
+  text: 'The dashboard stops too, and cannot switch the hosts on again.',
+  fields: effects(...(await get('/shutdown')).effects),
+  confirm: 'shut down',
+  submit: 'Shut down',
+  run: () => request('POST', '/shutdown').then(jobDialog),
+}));
 
-export const shutDown = () =>
-  procedure('/shutdown', {
-    title: 'Shut the cluster down',
-    text: 'The dashboard stops too, and cannot switch the hosts on again.',
-    confirm: 'shut down',
-    submit: 'Shut down',
-  });
-
-export const fireDrill = () =>
-  procedure('/fire-drill', { title: 'Run a fire drill', confirm: 'drill', submit: 'Start the drill' });
+export const fireDrill = task(async () => ({
+  title: 'Run a fire drill',
+  fields: effects(...(await get('/fire-drill')).effects),
+  confirm: 'drill',
+  submit: 'Start the drill',
+  run: () => request('POST', '/fire-drill').then(jobDialog),
+}));

@@ -1,6 +1,6 @@
 // Follows and cancels jobs.
 
-import { get, path, request } from '../api.js';
+import { get, request } from '../api.js';
 import { task } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -32,7 +32,7 @@ export function jobDialog(job) {
     title: `${jobName(job)}: ${job.target}`,
     text: isRunning(job) && `Job ${job.job} continues if you close this dialog. The Jobs page keeps its result.`,
     async watch() {
-      if (!latest || isRunning(latest)) latest = await get(path`/jobs/${job.job}`);
+      if (!latest || isRunning(latest)) latest = await get('/jobs/{job}', { job: job.job });
       return describe(latest);
     },
   };
@@ -44,7 +44,7 @@ export const showJob = task(jobDialog);
 export async function finish({ jobs }, show) {
   for (const id of jobs) {
     let job;
-    while (isRunning((job = await get(path`/jobs/${id}`)))) {
+    while (isRunning((job = await get('/jobs/{job}', { job: id })))) {
       show(describe(job));
       await pause();
     }
@@ -61,5 +61,5 @@ export const cancelJob = task(({ job, kind, target }) => ({
   title: `Cancel job ${job}`,
   text: `The ${kind} of ${target} stops. ${AFTER_CANCELLING[kind] ?? 'The work that is done is not reversed.'}`,
   submit: 'Cancel job',
-  run: () => request('POST', path`/jobs/${job}/cancel`).then(() => `Cancelling job ${job}`),
+  run: () => request('POST', '/jobs/{job}/cancel', { job }).then(() => `Cancelling job ${job}`),
 }));

@@ -1,6 +1,6 @@
 // The timeline of a rewind history, and the dialog that returns a volume to one of its minutes.
 
-import { path, request } from '../api.js';
+import { request } from '../api.js';
 import { field, select, task } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -66,7 +66,7 @@ function historyDialog({ name, rewind }) {
     ),
     submit: 'Start recording',
     run: (values) =>
-      request('PATCH', path`/volumes/${name}`, { properties: { rewind: values.window } }).then(
+      request('PATCH', '/volumes/{name}', { name, properties: { rewind: values.window } }).then(
         () => `Recording the history of ${name}`,
       ),
   };
@@ -102,7 +102,11 @@ export const rewindVolume = task((volume) => {
     async run(values) {
       const ms = chosenMinute(values);
       if (isClone(values)) {
-        await request('POST', path`/volumes/${name}/clone`, { name: values.name, snapshot: `${minuteOf(ms)}Z` });
+        await request('POST', '/volumes/{source}/clone', {
+          source: name,
+          name: values.name,
+          snapshot: `${minuteOf(ms)}Z`,
+        });
         showVolume(values.name);
         return `Created clone ${values.name}`;
       }

@@ -1,6 +1,6 @@
 // The dialogs for snapshot and backup schedules, which the API calls policies.
 
-import { dryRun, get, path, request } from '../api.js';
+import { dryRun, get, request } from '../api.js';
 import { checkbox, field, folded, optionalField, select, task, textField, words } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -80,7 +80,7 @@ function timing({ frequency, schedule, keep, presets = [], hint }) {
         ),
     ],
     async preview(values) {
-      const { runs_ms: runs } = await get(path`/schedule-preview?schedule=${read(values).schedule}`);
+      const { runs_ms: runs } = await get('/schedule-preview', { schedule: read(values).schedule });
       return h(
         'small',
         `Next runs: ${runs
@@ -124,7 +124,7 @@ async function volumesDialog({ name, volumes: members }) {
       for (const volume of names) {
         const isWanted = Boolean(values[`volume:${volume}`]);
         if (isWanted === attached.has(volume)) continue;
-        await request(isWanted ? 'PUT' : 'DELETE', path`/volumes/${volume}/policies/${name}`);
+        await request(isWanted ? 'PUT' : 'DELETE', '/volumes/{volume}/policies/{name}', { volume, name });
         if (isWanted) attached.add(volume);
         else attached.delete(volume);
       }
@@ -138,25 +138,14 @@ export const chooseVolumes = task(volumesDialog);
 export const deleteSnapshotSchedule = task(async ({ name, volumes }) => {
   if (volumes.length)
     throw { message: `schedule ${name} still has volumes`, remedy: 'take them out with the button Volumes' };
-  await dryRun('DELETE', path`/policies/${name}`);
+  await dryRun('DELETE', '/policies/{name}', { name });
   return {
     title: `Delete schedule ${name}`,
     text: 'No volume uses it, and no snapshot is deleted.',
     submit: 'Delete',
-    run: () => request('DELETE', path`/policies/${name}`).then(() => `Deleted schedule ${name}`),
+    run: () => request('DELETE', '/policies/{name}', { name }).then(() => `Deleted schedule ${name}`),
   };
 });
-
-/** The settings without a field. An edit must send them again, because the request replaces the whole policy. */
-const CARRIED_OVER = [
-  'keep_local',
-  'freeze',
-  'thaw',
-  'hook_timeout_ms',
-  'drill_command',
-  'drill_timeout_ms',
-  'bwlimit',
-];
 
 /** Edits the policy `old`. If that has no name, it only supplies the initial values of a new one. */
 export const scheduleBackups = task(async (old = { volumes: ['*'] }) => {
@@ -201,16 +190,25 @@ export const scheduleBackups = task(async (old = { volumes: ['*'] }) => {
     submit: 'Save',
     async run(values) {
       const name = old.name ?? values.name;
+      const { schedule, keep } = times.read(values);
       await request('POST', '/backup-policies', {
-        ...Object.fromEntries(CARRIED_OVER.map((key) => [key, old[key]])),
-        ...times.read(values),
         name,
+        schedule,
+        keep,
         repository: values.repository,
         volumes: words(values.volumes),
         selector: values.selector || null,
         group: Boolean(values.group),
         drill_schedule: values.drill || null,
         replace: Boolean(old.name),
+        // The form lacks these settings. An edit must send them again, because the request replaces the whole policy.
+        keep_local: old.keep_local,
+        freeze: old.freeze,
+        thaw: old.thaw,
+        hook_timeout_ms: old.hook_timeout_ms,
+        drill_command: old.drill_command,
+        drill_timeout_ms: old.drill_timeout_ms,
+        bwlimit: old.bwlimit,
       });
       return `Saved schedule ${name}`;
     },
@@ -223,7 +221,8 @@ export const runBackupSchedule = task((policy) => ({
   title: `Run schedule ${policy.name}`,
   text: `It backs up ${selection(policy)}, and then deletes its expired backups.`,
   submit: 'Run now',
-  run: () => request('POST', path`/backup-policies/${policy.name}/run`).then(() => `Started schedule ${policy.name}`),
+  run: () =>
+    request('POST', '/backup-policies/{name}/run', { name: policy.name }).then(() => `Started schedule ${policy.name}`),
 }));
 
 export const deleteBackupSchedule = task((policy) => ({
@@ -231,5 +230,6 @@ export const deleteBackupSchedule = task((policy) => ({
   text: `It selects ${selection(policy)}, and makes no further backups. The existing ones are kept, and no longer expire.`,
   confirm: policy.name,
   submit: 'Delete',
-  run: () => request('DELETE', path`/backup-policies/${policy.name}`).then(() => `Deleted schedule ${policy.name}`),
+  run: () =>
+    request('DELETE', '/backup-policies/{name}', { name: policy.name }).then(() => `Deleted schedule ${policy.name}`),
 }));

@@ -93,7 +93,7 @@ export function growVolume({ name, size_bytes: size }) {
     fields: [sizeField('New size', size)],
     submit: 'Grow',
     async run(values) {
-      await request('POST', path`/volumes/${name}/grow`, { size_bytes: sizeOf(values) });
+      await request('POST', '/volumes/{name}/grow', { name, size_bytes: sizeOf(values) });
       return `Resized volume ${name} to ${format.bytes(sizeOf(values))}`;
     },
   });
@@ -122,7 +122,7 @@ export function cloneVolume({ volume, snapshot }) {
     fields: [volumeNameField('Name of the clone', `${volume}-clone`)],
     submit: 'Clone',
     async run({ name }) {
-      await request('POST', path`/volumes/${volume}/clone`, { name, snapshot });
+      await request('POST', '/volumes/{source}/clone', { source: volume, name, snapshot });
       showVolume(name);
       return `Created clone ${name}`;
     },
@@ -136,7 +136,7 @@ export function rollBack({ volume, snapshot, created_ms: created }) {
     confirm: volume,
     submit: 'Roll back',
     async run() {
-      await request('POST', path`/volumes/${volume}/rollback`, { snapshot });
+      await request('POST', '/volumes/{volume}/rollback', { volume, snapshot });
       return `Rolled back volume ${volume} to ${snapshot}`;
     },
   });
@@ -149,17 +149,21 @@ export function deleteSnapshot({ name, volume, snapshot }) {
     confirm: snapshot,
     submit: 'Delete snapshot',
     async run() {
-      await request('DELETE', path`/volumes/${volume}/snapshots/${snapshot}`);
+      await request('DELETE', '/volumes/{volume}/snapshots/{snapshot}', { volume, snapshot });
       return `Deleted snapshot ${name}`;
     },
   });
 }
 
 export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) => {
-  const target = path`/volumes/${name}?with_snapshots=${snapshots.length > 0}`;
+  const deletion = { name, with_snapshots: snapshots.length > 0 };
   // A volume can be deleted even if its backups cannot be described.
   const coverage = get('/backup-coverage').catch(() => ({ volumes: [] }));
-  const [{ settings }, { volumes }] = await Promise.all([get('/settings'), coverage, dryRun('DELETE', target)]);
+  const [{ settings }, { volumes }] = await Promise.all([
+    get('/settings'),
+    coverage,
+    dryRun('DELETE', '/volumes/{name}', deletion),
+  ]);
   const row = volumes.find(({ volume, state }) => volume === name && state !== 'absent');
   const early = settings.trash_gives_way === 'on' ? ', or less if the drives fill up' : '';
   return {
@@ -174,7 +178,7 @@ export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) =
     confirm: name,
     submit: 'Delete volume',
     async run() {
-      const { retained_until_ms: until } = await request('DELETE', target);
+      const { retained_until_ms: until } = await request('DELETE', '/volumes/{name}', deletion);
       location.hash = '#/volumes';
       return until ? `Moved volume ${name} to the trash until ${format.timestamp(until)}` : `Erased volume ${name}`;
     },
@@ -188,7 +192,7 @@ export function undeleteVolume(volume) {
     fields: [volumeNameField('Name', volume.name)],
     submit: 'Undelete',
     async run({ name }) {
-      await request('POST', path`/trash/@${volume.id}/restore`, { name });
+      await request('POST', '/trash/{volume}/restore', { volume: `@${volume.id}`, name });
       showVolume(name);
       return `Undeleted volume ${name}`;
     },
@@ -196,14 +200,13 @@ export function undeleteVolume(volume) {
 }
 
 export const eraseVolume = task(async ({ id, name, snapshots, trashed_ms: trashed }) => {
-  const target = path`/trash/@${id}`;
-  await dryRun('DELETE', target);
+  await dryRun('DELETE', '/trash/{name}', { name: `@${id}` });
   return {
     title: `Erase ${name}`,
     text: `The volume was deleted ${format.ago(trashed)}. Its data and its ${format.count(snapshots, 'snapshot')} are erased. Only a backup can then bring it back.`,
     confirm: name,
     submit: 'Erase',
-    run: () => request('DELETE', target).then(() => `Erased volume ${name}`),
+    run: () => request('DELETE', '/trash/{name}', { name: `@${id}` }).then(() => `Erased volume ${name}`),
   };
 });
 
@@ -213,7 +216,7 @@ export const renameVolume = task(({ name }) => ({
   fields: volumeNameField('New name', name),
   submit: 'Rename',
   async run({ name: to }) {
-    await request('POST', path`/volumes/${name}/rename`, { to });
+    await request('POST', '/volumes/{name}/rename', { name, to });
     showVolume(to);
     return `Renamed volume ${name} to ${to}`;
   },
@@ -223,7 +226,7 @@ export const flattenVolume = task(({ name, parent }) => ({
   title: `Flatten ${name}`,
   text: `A job copies the data that the clone shares with ${parent}. The clone then takes more space, and no longer needs its source.`,
   submit: 'Flatten',
-  run: () => request('POST', path`/volumes/${name}/flatten`).then(jobDialog),
+  run: () => request('POST', '/volumes/{name}/flatten', { name }).then(jobDialog),
 }));
 
 /** Compares the replicas, and with `repair`, resyncs those that differ. */
@@ -236,9 +239,9 @@ export const verifyVolume = task((name, repair) => ({
   submit: repair ? 'Repair' : 'Verify',
   async run(values, show) {
     // With the same id, the call returns the progress.
-    const body = { request_id: randomHex(16), repair };
+    const id = randomHex(16);
     for (let silent = 0; silent < VERIFY_START_POLLS; silent++) {
-      const result = await request('POST', path`/volumes/${name}/verify`, body);
+      const result = await request('POST', '/volumes/{name}/verify', { name, request_id: id, repair });
       if (result.error)
         throw { message: 'the verification has ended early', cause: result.error, remedy: 'start it again' };
       if (result.finished && !result.faulty.length) return `All replicas of ${name} are intact and equal`;
