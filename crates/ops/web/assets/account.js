@@ -4,7 +4,13 @@ import { changes, get, notify, openSession, REVOCATION_NOT_IN_FORCE, request, st
 import { field, openDialog, textInput, toast } from './dialog.js';
 import { h } from './dom.js';
 
+/**
+ * @param {string} name
+ * @param {string} autocomplete
+ * @param {Attributes} [more]
+ */
 const secretInput = (name, autocomplete, more) => textInput(name, { type: 'password', autocomplete, ...more });
+/** @param {boolean} required */
 const codeInput = (required) => textInput('code', { required, inputmode: 'numeric', autocomplete: 'one-time-code' });
 
 export const tokenField = () => field('Token', secretInput('token', 'off'));
@@ -19,24 +25,33 @@ export const newPasswordFields = () => [
   field('Repeat it', secretInput('repeated', 'new-password')),
 ];
 
-/** Returns the password from the values of `newPasswordFields`. */
+/**
+ * Returns the password from the values of `newPasswordFields`.
+ * @param {Values} values
+ */
 export function newPassword({ password, repeated }) {
   if (password !== repeated) throw { message: 'the two passwords differ' };
   return password;
 }
 
+/** @param {Fields<'POST', '/session/password'>} values */
 export const withPassword = (values) => request('POST', '/session/password', values);
 
+/** @param {string} text */
 export async function withToken(text) {
   const token = text.trim();
   const invalid = { message: 'this token is not valid', cause: 'it may be mistyped, revoked or expired.' };
   if (!/^[\w-]+$/.test(token)) throw invalid;
-  return openSession(token).catch((error) => {
+  return openSession(token).catch((/** @type {Failure} */ error) => {
     throw error.status === 401 ? invalid : error;
   });
 }
 
-/** Leaves for the provider's page. It settles only if that fails, or if the user comes back with the Back button. */
+/**
+ * Leaves for the provider's page. It settles only if that fails, or if the user comes back with the Back button.
+ * @param {boolean} fresh
+ * @returns {Promise<never>}
+ */
 export async function withProvider(fresh) {
   const { url } = await request('POST', '/session/oidc', { fresh });
   sessionStorage.setItem('return', location.hash);
@@ -55,14 +70,19 @@ export function returnFromProvider() {
   return Promise.reject({ message: 'the provider has refused the login', code: /^[a-z_]{1,40}$/.exec(error)?.[0] });
 }
 
-/** Asks for the credentials again, and resolves to whether the session is now fresh. */
+/**
+ * Asks for the credentials again, and resolves to whether the session is now fresh.
+ * @returns {Promise<boolean>}
+ */
 export function logInAgain() {
   const { name, method } = state.login;
-  const { fields, logIn, note } = {
+  /** @type {Record<Login['method'], { fields?: Content, logIn: (values: Values) => Promise<Login>, note?: string }>} */
+  const forms = {
     password: { fields: passwordFields(), logIn: ({ password, code }) => withPassword({ name, password, code }) },
     token: { fields: tokenField(), logIn: ({ token }) => withToken(token) },
     oidc: { logIn: () => withProvider(true), note: ' Repeat it when you are back from your provider.' },
-  }[method];
+  };
+  const { fields, logIn, note } = forms[method];
   return new Promise((resolve) => {
     const dialog = openDialog({
       title: 'Confirm that it is you',
@@ -79,7 +99,10 @@ export function logInAgain() {
   });
 }
 
-/** Sends a request that ends all sessions of the user, and leaves for the login page. */
+/**
+ * Sends a request that ends all sessions of the user, and leaves for the login page.
+ * @param {() => Promise<unknown>} change
+ */
 async function changeOwnLogin(change) {
   // The response waits for all daemons, so the page may have left by then, and the user may be logging in again.
   let hasLeft = false;
@@ -107,13 +130,17 @@ export function changePassword() {
   });
 }
 
-/** Scanners need a light margin of four modules. */
+/**
+ * Scanners need a light margin of four modules.
+ * @param {string[]} rows
+ */
 function qrCode(rows) {
   const squares = rows.flatMap((row, y) => [...row].map((bit, x) => (bit === '1' ? `M${x} ${y}h1v1h-1z` : '')));
   const viewBox = `-4 -4 ${rows.length + 8} ${rows.length + 8}`;
   return h('svg.qr', { viewBox, role: 'img', 'aria-label': 'QR code of the key' }, h('path', { d: squares.join('') }));
 }
 
+/** @param {Api.TotpOffer} offer */
 function addApp({ secret, qr_rows }) {
   openDialog({
     title: 'Set up an authenticator app',

@@ -12,11 +12,20 @@ const CHANGE_TIMEOUT_MS = 130000;
 const SILENCE_MS = 15000;
 
 export const state = {
-  /** The response of `/session`, or null before the login. */
+  /**
+   * The response of `/session`, or null before the login.
+   * @type {Login}
+   */
   login: null,
-  /** The latest overview. */
+  /**
+   * The latest overview.
+   * @type {Overview}
+   */
   overview: null,
-  /** When the connection to metad was lost, or null. */
+  /**
+   * When the connection to metad was lost, or null.
+   * @type {number}
+   */
   lostMs: null,
   /** How far the cluster's clock is ahead of the browser's. */
   clockOffsetMs: 0,
@@ -33,8 +42,12 @@ export const isProjectAdmin = () => state.login.role.startsWith('admin:');
 /** Returns a value that changes when rarely changing data should be fetched again. */
 const revision = () => [state.overview?.cluster?.last_event, state.changeCount, Math.floor(Date.now() / 20000)].join();
 
-/** Wraps a function that loads rarely changing data, so that it runs once for each revision. */
+/**
+ * Wraps a function that loads rarely changing data, so that it runs once for each revision.
+ * @param {() => Promise<unknown>} load
+ */
 export function onRevision(load) {
+  /** @type {string} */
   let loaded;
   return async () => {
     const wanted = revision();
@@ -50,10 +63,17 @@ export const notify = (type = 'change') => changes.dispatchEvent(new Event(type)
 /** Returns the time on the cluster's clock. */
 export const now = () => Date.now() + state.clockOffsetMs;
 
-/** A template tag that encodes its values for a URL. */
+/**
+ * A template tag that encodes its values for a URL.
+ * @param {TemplateStringsArray} strings
+ * @param {...string} values
+ */
 export const path = (strings, ...values) => String.raw(strings, ...values.map(encodeURIComponent));
 
-/** Returns a query string without the parameters that are null, undefined or the empty string. */
+/**
+ * Returns a query string without the parameters that are null, undefined or the empty string.
+ * @param {object} parameters
+ */
 export function query(parameters) {
   const pairs = Object.entries(parameters).map(([key, value]) => [key, String(value ?? '')]);
   const text = new URLSearchParams(pairs.filter(([, value]) => value)).toString();
@@ -63,20 +83,34 @@ export function query(parameters) {
 /** `logInAgain` resolves to whether the user has made the session fresh. */
 export const hooks = { logInAgain: async () => false };
 
-/** Puts each field of a request where the server expects it: into the route's path, the query or the body. */
+/**
+ * Puts each field of a request where the server expects it: into the route's path, the query or the body.
+ * @param {Method} method
+ * @param {string} route
+ * @param {object} fields
+ * @param {boolean} isDryRun
+ */
 function encode(method, route, fields, isDryRun) {
+  /** @type {Record<string, unknown>} */
   const rest = { ...fields };
   const filled = route.replace(/{(\w+)}/g, (_, key) => {
+    const value = rest[key];
     // A URL with the word "undefined" could name another object.
-    if (rest[key] === undefined || rest[key] === null) throw new Error(`${method} ${route} lacks its ${key}`);
+    if (value === undefined || value === null) throw new Error(`${method} ${route} lacks its ${key}`);
     delete rest[key];
-    return encodeURIComponent(String(fields[key]));
+    return encodeURIComponent(String(value));
   });
   const flags = isDryRun ? { dry_run: true } : {};
   if (method === 'GET' || method === 'DELETE') return { target: filled + query({ ...rest, ...flags }) };
   return { target: filled + query(flags), body: Object.keys(rest).length > 0 ? JSON.stringify(rest) : undefined };
 }
 
+/**
+ * @param {Method} method
+ * @param {string} route
+ * @param {object} fields
+ * @param {{ headers?: Record<string, string>, isDryRun?: boolean }} [options]
+ */
 async function send(method, route, fields, { headers = {}, isDryRun = false } = {}) {
   const { target, body } = encode(method, route, fields, isDryRun);
   let response, json;
@@ -93,35 +127,77 @@ async function send(method, route, fields, { headers = {}, isDryRun = false } = 
     throw { message: 'metad did not respond', remedy };
   }
   if (method !== 'GET') state.changeCount++;
-  if (json?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain()))
+  /** @type {Api.Error} */
+  const error = response.ok ? null : json;
+  if (error?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain()))
     return send(method, route, fields, { headers, isDryRun });
   if (response.status === 401 && state.login && !headers.authorization) notify('logout');
-  if (!response.ok) throw { ...json, status: response.status };
+  if (!response.ok) throw { ...error, status: response.status };
   return json;
 }
 
 /**
  * Makes a call, such as `request('POST', '/volumes/{name}/grow', { name, size_bytes })`. The route is spelled as in the
  * schema. It rejects with an object that has `message`, `cause` and `remedy`.
+ * @template {Method} M
+ * @template {Route<M>} R
+ * @param {M} method
+ * @param {R} route
+ * @param {FieldsArgument<Fields<M, R>>} fields
+ * @returns {Promise<Reply<M, R>>}
  */
-export const request = (method, route, ...[fields]) => send(method, route, fields);
+export const request = (method, route, ...fields) => send(method, route, fields[0]);
 
-export const get = (route, ...[fields]) => send('GET', route, fields);
+/**
+ * @template {Route<'GET'>} R
+ * @param {R} route
+ * @param {FieldsArgument<Fields<'GET', R>>} fields
+ * @returns {Promise<Reply<'GET', R>>}
+ */
+export const get = (route, ...fields) => send('GET', route, fields[0]);
 
-/** Fetches several routes at once, and merges their responses. */
+/**
+ * Fetches several routes at once, and merges their responses.
+ * @template {Exclude<Route<'GET'>, `${string}{${string}`>[]} Routes
+ * @param {Routes} routes
+ * @returns {Promise<Replies<Routes>>}
+ */
 export const getAll = async (...routes) =>
   Object.assign({}, ...(await Promise.all(routes.map((route) => send('GET', route, {})))));
 
-/** Rejects as the change would, and changes nothing. */
+/**
+ * Rejects as the change would, and changes nothing.
+ * @template {Method} M
+ * @template {DryRunRoute<M>} R
+ * @param {M} method
+ * @param {R} route
+ * @param {Fields<M, R>} fields
+ * @returns {Promise<void>}
+ */
 export const dryRun = (method, route, fields) => send(method, route, fields, { isDryRun: true });
 
-/** Exchanges a token for a session cookie. */
+/**
+ * Replaces the response of a failed request, for data without which a page still works.
+ * @returns {null}
+ */
+export const absent = () => null;
+
+/**
+ * Exchanges a token for a session cookie.
+ * @param {string} token
+ * @returns {Promise<Login>}
+ */
 export const openSession = (token) => send('POST', '/session', {}, { headers: { authorization: `Bearer ${token}` } });
 
+/** @param {ArrayBuffer | Uint8Array} bytes */
 export const hex = (bytes) => Array.from(new Uint8Array(bytes), (byte) => byte.toString(16).padStart(2, '0')).join('');
+/** @param {number} length */
 export const randomHex = (length) => hex(crypto.getRandomValues(new Uint8Array(length)));
 
-let stream, timer;
+/** @type {EventSource} */
+let stream;
+/** @type {number} */
+let timer;
 /** Tells a poll that is in flight that its result is no longer wanted. */
 let round = 0;
 
@@ -147,10 +223,14 @@ async function pollProject() {
     return;
   }
   const started = round;
-  const { error, status } = await getAll('/status', '/jobs').then(
-    (status) => ({ status }),
-    (error) => ({ error }),
-  );
+  let status;
+  /** @type {Failure} */
+  let error;
+  try {
+    status = await getAll('/status', '/jobs');
+  } catch (reason) {
+    error = reason;
+  }
   if (started !== round) return;
   if (status) {
     const cluster = { ...status, time_ms: status.metad.wall_ms };
@@ -171,7 +251,11 @@ export function unfollow() {
   clearTimeout(timer);
 }
 
-/** Merges a sample and its status. In the result, `nodes`, `drives` and `volumes` are counts. */
+/**
+ * Merges a sample and its status. In the result, `nodes`, `drives` and `volumes` are counts.
+ * @param {Api.ClusterSample} sample
+ * @returns {Cluster}
+ */
 function summarize({ status, nodes, drives, volumes, metads, ...sample }) {
   const withLeader = metads.map((metad) => ({ ...metad, leader: metad.id === status.metad?.leader }));
   return { ...status, ...sample, busiest: volumes, metads: withLeader };
@@ -185,12 +269,14 @@ export async function fullSample() {
 }
 
 /** The rates of an object that has no I/O. */
-export const IDLE = new Proxy({}, { get: () => 0 });
+export const IDLE = /** @type {Api.IoRates} */ (new Proxy({}, { get: () => 0 }));
 
+/** @param {Api.Overview} overview */
 function receive({ sample, ...overview }) {
-  overview.cluster = sample && summarize(sample);
-  if (overview.cluster && !overview.outage) state.clockOffsetMs = overview.cluster.time_ms - Date.now();
-  Object.assign(state, { overview, lostMs: null });
+  const cluster = sample && summarize(sample);
+  if (cluster && !overview.outage) state.clockOffsetMs = cluster.time_ms - Date.now();
+  state.overview = { ...overview, cluster };
+  state.lostMs = null;
   notify();
 }
 

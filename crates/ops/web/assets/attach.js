@@ -6,7 +6,10 @@ import { card, segments } from './widgets.js';
 
 const SOCKET = '/run/blockd/nbd.sock';
 
-/** For each kind of client: its label, and a function that returns an explanation and the text to copy. */
+/**
+ * For each kind of client: its label, and a function that returns an explanation and the text to copy.
+ * @type {Record<string, [string, (volume: Api.VolumeDetail, nodes: Api.StorageNode[]) => string[]]>}
+ */
 const CLIENTS = {
   device: [
     'Linux',
@@ -53,7 +56,12 @@ const CLIENTS = {
 /** The kind that the user has chosen last. It carries over to other volumes. */
 let client = 'device';
 
-/** `nodes` comes from `/storage`. */
+/**
+ * `nodes` comes from `/storage`.
+ * @param {Api.VolumeDetail} volume
+ * @param {Api.StorageNode[]} nodes
+ * @param {Callback} reload
+ */
 export function attachCard(volume, nodes, reload) {
   const title = 'How to attach it';
   const manager = volume.labels['pve.owner'] ? 'Proxmox VE' : volume.publication && 'Kubernetes';
@@ -63,6 +71,7 @@ export function attachCard(volume, nodes, reload) {
       null,
       h('p.note', `${manager} attaches this volume by itself. To look at its data, attach a clone.`),
     );
+  /** @type {[string, string][]} */
   const options = Object.entries(CLIENTS).map(([key, [label]]) => [key, label]);
   const picker = segments('Client', options, client, (choice) => {
     client = choice;

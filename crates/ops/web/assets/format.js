@@ -5,13 +5,23 @@ import { now } from './api.js';
 /** Stands for a value that is unknown or does not apply. */
 export const NONE = '–';
 
-/** Rounds to three significant digits, or to an integer if that has more. */
+/**
+ * Rounds to three significant digits, or to an integer if that has more.
+ * @param {number} value
+ */
 const digits = (value) => String(Math.abs(value) >= 100 ? Math.round(value) : Number(value.toPrecision(3)));
 
+/** @param {number} value */
 export const integer = (value) => Math.round(value).toLocaleString('en');
+/**
+ * @param {number} value
+ * @param {string} noun
+ */
 export const count = (value, noun) => `${integer(value)} ${noun}${value === 1 ? '' : 's'}`;
+/** @param {number} ratio */
 export const percent = (ratio) => (ratio > 0 && ratio < 0.01 ? '<1%' : `${Math.round(ratio * 100)}%`);
 
+/** @param {number} value */
 export function bytes(value) {
   if (value === null) return NONE;
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB'];
@@ -19,21 +29,26 @@ export function bytes(value) {
   return `${digits(power ? value / 1024 ** power : Math.round(value))} ${units[power]}`;
 }
 
+/** @param {number} value */
 export const throughput = (value) => `${bytes(value)}/s`;
 
+/** @param {number} value */
 export function iops(value) {
   if (value >= 1e6) return `${digits(value / 1e6)}M`;
   if (value >= 1e4) return `${digits(value / 1e3)}k`;
   return value >= 10 ? integer(value) : String(Number(value.toFixed(2)));
 }
 
+/** @param {number} seconds */
 export function latency(seconds) {
   if (seconds === null) return NONE;
   if (seconds < 1e-3) return `${Math.round(seconds * 1e6)} µs`;
   return seconds < 1 ? `${digits(seconds * 1e3)} ms` : `${digits(seconds)} s`;
 }
 
+/** @param {number} seconds */
 export function duration(seconds) {
+  /** @type {[string, number][]} */
   const units = [
     ['year', 365 * 86400],
     ['day', 86400],
@@ -44,43 +59,73 @@ export function duration(seconds) {
   return count(Math.max(0, Math.round(seconds / length)), unit);
 }
 
-/** Formats how long some work took, given in milliseconds. */
+/**
+ * Formats how long some work took, given in milliseconds.
+ * @param {number} ms
+ */
 export const elapsed = (ms) => (ms < 90000 ? latency(Math.max(ms, 1) / 1000) : duration(ms / 1000));
 
+/** @param {number} ms */
 export const since = (ms) => duration((now() - ms) / 1000);
+/** @param {number} ms */
 export const ago = (ms) => (now() - ms < 5000 ? 'just now' : `${since(ms)} ago`);
 
+/** @param {number} number */
 const pad = (number) => String(number).padStart(2, '0');
 
-/** Returns the local date and time, such as `2026-03-01 14:05:09`. */
+/**
+ * Returns the local date and time, such as `2026-03-01 14:05:09`.
+ * @param {number} ms
+ */
 export function timestamp(ms) {
   const at = new Date(ms);
   const date = [at.getFullYear(), at.getMonth() + 1, at.getDate()].map(pad).join('-');
   return `${date} ${[at.getHours(), at.getMinutes(), at.getSeconds()].map(pad).join(':')}`;
 }
 
-/** Capitalizes a message from the server, unless it starts with the name of a program. */
+/**
+ * Capitalizes a message from the server, unless it starts with the name of a program.
+ * @param {string} text
+ */
 export const sentence = (text) =>
   /^(blockctl|blockd|metad) /.test(text) ? text : text.replace(/^./, (c) => c.toUpperCase());
 
-/** Orders objects by their `node`, with n2 before n10. */
+/**
+ * Orders objects by their `node`, with n2 before n10.
+ * @param {{ node: string }} a
+ * @param {{ node: string }} b
+ */
 export const byNode = (a, b) => a.node.localeCompare(b.node, 'en', { numeric: true });
 
+/** @param {Api.IoRates} io */
 export const totalIops = (io) => io.read_iops + io.write_iops;
+/** @param {Api.IoRates} io */
 export const totalThroughput = (io) => io.read_bytes_per_second + io.write_bytes_per_second;
 
-/** Returns the mean latency of reads and writes, or null if there were none. */
+/**
+ * Returns the mean latency of reads and writes, or null if there were none.
+ * @param {Api.IoRates} io
+ */
 export function meanLatency(io) {
   const seconds = io.read_iops * io.read_latency_seconds + io.write_iops * io.write_latency_seconds;
   return totalIops(io) ? seconds / totalIops(io) : null;
 }
 
-/** Formats properties or labels as `blockctl` takes them. */
+/**
+ * Formats properties or labels as `blockctl` takes them.
+ * @param {Record<string, string>} object
+ */
 export const pairs = (object) => Array.from(Object.entries(object), (pair) => pair.join('=')).join(' ');
 
-/** Lists the first few names, and counts the others. */
+/**
+ * Lists the first few names, and counts the others.
+ * @param {string[]} all
+ */
 export const names = (all, max = 8) =>
   all.slice(0, max).join(', ') + (all.length > max ? ` and ${all.length - max} more` : '');
 
-/** Identifies a disk in the way that its label does. */
+/**
+ * Identifies a disk in the way that its label does.
+ * @param {Api.DriveHardware} disk
+ */
 export const hardware = (disk) => [disk?.model, disk?.serial && `serial ${disk.serial}`].filter(Boolean).join(', ');

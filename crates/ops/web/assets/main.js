@@ -45,8 +45,12 @@ const SECTIONS = {
 };
 /** The sections for the members of a project. The others describe the whole cluster. */
 const PROJECT_SECTIONS = ['overview', 'guests', 'volumes', 'backups', 'schedules', 'jobs', 'trash'];
+/** @param {string} section */
 const isOffered = (section) => !ownProject() || PROJECT_SECTIONS.includes(section);
-/** The module for each address. A final slash stands for a name. */
+/**
+ * The module for each address. A final slash stands for a name.
+ * @type {Map<string, PageModule>}
+ */
 const PAGES = new Map(
   Object.entries({
     guests,
@@ -70,10 +74,20 @@ const PAGES = new Map(
 
 const root = document.getElementById('app');
 const prefersDark = matchMedia('(prefers-color-scheme: dark)');
-/** The open page, and the state of its loading. */
+/**
+ * The open page, and the state of its loading.
+ * @type {{
+ *   section: string, address: string, page: Page,
+ *   isLoading?: boolean, isLoaded?: boolean, isOutdated?: boolean, error?: Failure,
+ * }}
+ */
 let current = null;
+/** @type {() => Content} */
 let loginPage = () => null;
-/** The pages that the navigation offers only once they have content, and the last event at which that was checked. */
+/**
+ * The pages that the navigation offers only once they have content, and the last event at which that was checked.
+ * @type {Record<string, { isShown: boolean, checkedAt: number }>}
+ */
 const optionalLinks = {
   guests: { isShown: false, checkedAt: null },
 };
@@ -117,6 +131,7 @@ async function reload() {
   if (visit === current) (visit.isOutdated ? reload : draw)();
 }
 
+/** @param {[string, (typeof optionalLinks)[string]]} entry */
 function checkLink([section, link]) {
   const { outage, cluster } = state.overview;
   // A project's members see no events.
@@ -127,7 +142,9 @@ function checkLink([section, link]) {
   // The page does not wait for the result, which the next update draws.
   module.isRelevant().then(
     (isRelevant) => (link.isShown = isRelevant),
-    () => (link.checkedAt = null),
+    () => {
+      link.checkedAt = null;
+    },
   );
 }
 
@@ -144,6 +161,7 @@ function draw() {
   patch(root, skip, sidebar(), h('main', { tabindex: -1 }, warning, page));
 }
 
+/** @param {Content} warning */
 function content(warning) {
   const { page, isLoaded, error } = current;
   const problem = !warning && error && failure(error);
@@ -182,7 +200,12 @@ function banner() {
 
 function sidebar() {
   const cluster = state.overview?.cluster;
+  /**
+   * @param {number} count
+   * @param {string} color
+   */
   const counter = (count, color) => count > 0 && h('span.counter', { class: color }, format.integer(count));
+  /** @type {Record<string, Content>} */
   const counters = cluster && {
     overview: counter(cluster.checks.length, tone(state.overview.health)),
     volumes: counter(cluster.volumes_unhealthy, 'warn'),
@@ -190,6 +213,7 @@ function sidebar() {
     nodes: counter(cluster.nodes - cluster.nodes_up, 'error'),
     jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };
+  /** @param {[string, Content]} entry */
   const link = ([section, label]) =>
     isOffered(section) &&
     (optionalLinks[section]?.isShown ?? true) &&
@@ -200,6 +224,11 @@ function sidebar() {
       h('span.label', label),
       counters?.[section],
     );
+  /**
+   * @param {string} symbol
+   * @param {string} label
+   * @param {Callback} onclick
+   */
   const tool = (symbol, label, onclick) =>
     h('button.tool', { title: label, 'aria-label': label, onclick }, icon(symbol));
   return h(
@@ -240,24 +269,32 @@ function switchTheme() {
   draw();
 }
 
+/** @param {Login} login */
 function enter(login) {
   state.login = login;
-  Object.values(optionalLinks).forEach((link) => Object.assign(link, { isShown: false, checkedAt: null }));
+  for (const link of Object.values(optionalLinks)) {
+    link.isShown = false;
+    link.checkedAt = null;
+  }
   // A link can replace the login with one whose overview has another form.
   state.overview = null;
   follow();
   navigate();
 }
 
+/**
+ * @param {Failure} error
+ * @param {Values} [invited]
+ */
 function leave(error, invited) {
   unfollow();
   current?.page.close?.();
-  document.querySelectorAll('dialog').forEach((dialog) => dialog.close());
+  for (const dialog of document.querySelectorAll('dialog')) dialog.close();
   Object.assign(state, { login: null, overview: null, lostMs: null });
   current = null;
   loginPage = openLogin({ enter, draw, error, invited });
   draw();
-  root.querySelector('input:not([readonly])').focus();
+  /** @type {HTMLElement} */ (root.querySelector('input:not([readonly])')).focus();
 }
 
 async function logOut() {
@@ -272,7 +309,10 @@ async function logOut() {
   }
 }
 
-/** Any site can open a link with its own token, so a link never replaces a session. */
+/**
+ * Any site can open a link with its own token, so a link never replaces a session.
+ * @param {string} token
+ */
 async function logInByLink(token) {
   const login = await get('/session');
   if (!login.name) return account.withToken(token);
@@ -303,8 +343,9 @@ addEventListener('hashchange', () => {
   root.querySelector('main').focus({ preventScroll: true });
 });
 addEventListener('keydown', (event) => {
+  /** @type {HTMLElement} */
   const search = root.querySelector('[type=search]');
-  if (event.key !== '/' || !search || event.target.closest('input, dialog')) return;
+  if (event.key !== '/' || !search || /** @type {Element} */ (event.target).closest('input, dialog')) return;
   event.preventDefault();
   search.focus();
 });

@@ -9,12 +9,25 @@ import { addDrives, addHost, balance, endMaintenance, growDrive, replaceDrive } 
 import { verifyVolume } from './tasks/volumes.js';
 import { action, adminAction, icon, withManualLinks } from './widgets.js';
 
+/** @typedef {Partial<Api.Finding>} Finding */
+
 const EFFECTS_SHOWN = 5;
 
+/**
+ * @param {string} label
+ * @param {string} page
+ */
 const pageButton = (label, page) => h('button.small', { onclick: () => (location.hash = `#/${page}`) }, label);
+/**
+ * @param {string} label
+ * @param {Callback} onclick
+ */
 const fixButton = (label, onclick) => adminAction(label, onclick, 'small primary');
 
-/** The button for each `RepairKind`. */
+/**
+ * The button for each `RepairKind`.
+ * @type {Partial<Record<Api.RepairKind, (repair: Api.Repair) => Content>>}
+ */
 const REPAIRS = {
   'add-host': () => fixButton('Add a host', addHost),
   'add-drive': ({ node }) => fixButton('Add drives', () => addDrives(node)),
@@ -31,7 +44,10 @@ const REPAIRS = {
   'show-jobs': () => pageButton('Show the jobs', 'jobs'),
 };
 
-/** If no single call helps, the button leads to the page with the possible remedies. */
+/**
+ * If no single call helps, the button leads to the page with the possible remedies.
+ * @param {Finding} finding
+ */
 function pageFor({ code, repair }) {
   if (code === 'ALERT_UNDELIVERED') return isAdmin() && pageButton('Show the targets', 'settings/alerts');
   if (code === 'CERTIFICATE_EXPIRING' && !repair?.node)
@@ -47,6 +63,10 @@ function pageFor({ code, repair }) {
   return pageButton('Show the nodes', 'nodes');
 }
 
+/**
+ * @param {Finding} finding
+ * @param {Finding[]} consequences
+ */
 function problem(finding, consequences) {
   const {
     key,
@@ -60,12 +80,17 @@ function problem(finding, consequences) {
     next_command: command,
     next_host: host,
   } = finding;
+  /** @param {Finding} finding */
   const isError = ({ severity }) => severity === 'error';
   const level = [finding, ...consequences].some(isError) ? 'error' : 'warn';
   const shown = consequences
     .slice(0, EFFECTS_SHOWN)
     .map((one) => (isError(one) ? `${one.summary} (${one.remedy})` : one.summary));
   if (consequences.length > shown.length) shown.push(`${consequences.length - shown.length} more`);
+  /**
+   * @param {string} label
+   * @param {Content} content
+   */
   const line = (label, content) => content && h('p', `${label}: `, withManualLinks(content));
   const button = REPAIRS[repair?.kind]?.(repair);
   return h(
@@ -90,7 +115,12 @@ function problem(finding, consequences) {
   );
 }
 
+/** @param {Finding[]} findings */
 export function problemList(findings) {
+  /**
+   * @param {Finding} effect
+   * @param {Finding} cause
+   */
   const follows = (effect, cause) => Boolean(cause.key) && effect.caused_by === cause.key;
   const causes = findings.filter((one) => !findings.some((other) => follows(one, other)));
   return h(
@@ -104,7 +134,11 @@ export function problemList(findings) {
   );
 }
 
-/** Returns the findings of a status. A project's members get only the checks. */
+/**
+ * Returns the findings of a status. A project's members get only the checks.
+ * @param {Cluster} cluster
+ * @returns {Finding[]}
+ */
 export const findingsOf = ({ checks, problems }) =>
   checks.map((check, index) => ({
     ...check,

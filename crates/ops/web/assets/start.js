@@ -9,7 +9,20 @@ import { scheduleBackups } from './tasks/schedules.js';
 import { createVolume } from './tasks/volumes.js';
 import { action, badge, card } from './widgets.js';
 
+/** @typedef {Api.Repositories & Api.BackupPolicies & Api.AlertTargets & Api.Nodes} Setup */
+
+/**
+ * @param {Cluster} cluster
+ * @param {Setup} setup
+ */
 function steps(cluster, { repositories, policies, targets, nodes }) {
+  /**
+   * @param {boolean} isDone
+   * @param {string} title
+   * @param {string} text
+   * @param {string} label
+   * @param {Callback} onclick
+   */
   const step = (isDone, title, text, label, onclick) => ({ isDone, title, text, label, onclick });
   const equipped = nodes.filter(({ drives }) => drives.length > 0).length;
   return [
@@ -45,8 +58,12 @@ function steps(cluster, { repositories, policies, targets, nodes }) {
   ];
 }
 
-/** Returns the `load` and the `view` of the guide's card. */
+/**
+ * Returns the `load` and the `view` of the guide's card.
+ * @param {Callback} reload
+ */
 export function guidedStart(reload) {
+  /** @type {Setup} */
   let data;
   const storageKey = () => `start ${state.overview.cluster.cluster}`;
   const isShown = () => isAdmin() && localStorage.getItem(storageKey()) === 'shown';
@@ -65,6 +82,10 @@ export function guidedStart(reload) {
     if (!data || !isShown()) return null;
     const all = steps(state.overview.cluster, data);
     const next = all.findIndex(({ isDone }) => !isDone);
+    /**
+     * @param {(typeof all)[number]} step
+     * @param {number} index
+     */
     const item = ({ isDone, title, text, label, onclick }, index) =>
       h(
         'li',

@@ -4,7 +4,10 @@ import { isAdmin, ownProject, path, state } from './api.js';
 import { h } from './dom.js';
 import * as format from './format.js';
 
-/** Outlines on a grid of 24 by 24. */
+/**
+ * Outlines on a grid of 24 by 24.
+ * @type {Record<string, string>}
+ */
 const ICONS = {
   overview: 'M3 12h4l3-7 4 14 3-7h4',
   volumes: 'M5 6a7 3 0 0 0 14 0A7 3 0 0 0 5 6v12a7 3 0 0 0 14 0V6M5 12a7 3 0 0 0 14 0',
@@ -31,10 +34,14 @@ const ICONS = {
   logout: 'M10 4H5v16h5M10 12h10M16 8l4 4-4 4',
 };
 
+/** @param {string} name */
 export const icon = (name) =>
   h('svg.icon', { viewBox: '0 0 24 24', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] }));
 
-/** The colour of each state. All others are neutral. */
+/**
+ * The colour of each state. All others are neutral.
+ * @type {Record<string, string[]>}
+ */
 const TONES = {
   ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync', 'current', 'passed', 'protected', 'ok'],
   busy: ['creating', 'growing', 'draining', 'running', 'restoring', 'importing', 'updating', 'promoting'],
@@ -57,24 +64,43 @@ const TONES = {
   error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back', 'damaged'],
 };
 
+/** @param {string} status */
 export const tone = (status) => Object.keys(TONES).find((key) => TONES[key].includes(status)) ?? 'neutral';
+/** @param {string} status */
 export const badge = (status) => h('span.badge', { class: tone(status) }, format.sentence(status));
 export const lock = () => h('span.lock', { role: 'img', 'aria-label': 'Encrypted', title: 'Encrypted' }, icon('lock'));
+/** @param {...Content} content */
 export const muted = (...content) => h('span.muted', content);
+/** @param {number} ms */
 export const time = (ms) => h('time', { title: format.timestamp(ms) }, format.ago(ms));
+/** @param {string} name */
 export const nodeLink = (name) => (ownProject() ? name : h('a', { href: path`#/nodes/${name}` }, name));
-/** Links to a volume. For `VOLUME@SNAPSHOT`, it links to the snapshot's volume. */
+/**
+ * Links to a volume. For `VOLUME@SNAPSHOT`, it links to the snapshot's volume.
+ * @param {string} name
+ */
 export const volumeLink = (name) => h('a.name', { href: path`#/volumes/${name.split('@')[0]}`, title: name }, name);
 
-/** A bar that is filled to `ratio`. */
+/**
+ * A bar that is filled to `ratio`.
+ * @param {number} ratio
+ * @param {string} [color]
+ */
 export function bar(ratio, color = 'busy') {
   const width = ratio > 0 ? `max(3px, ${Math.min(ratio, 1) * 100}%)` : '0';
   return h('span.bar', { class: color, 'aria-hidden': 'true' }, h('span', { style: { width } }));
 }
 
-/** A bar for space, whose colour changes where the default alerts fire. */
+/**
+ * A bar for space, whose colour changes where the default alerts fire.
+ * @param {number} ratio
+ */
 export const spaceBar = (ratio) => bar(ratio, ratio >= 0.9 ? 'error' : ratio >= 0.8 ? 'warn' : 'busy');
 
+/**
+ * @param {number} used
+ * @param {number} capacity
+ */
 export function usage(used, capacity) {
   return h(
     'span.usage',
@@ -83,30 +109,55 @@ export function usage(used, capacity) {
   );
 }
 
-/** A button that changes the cluster. Read-only tokens get none, and it is disabled while it could not work. */
+/**
+ * A button that changes the cluster. Read-only tokens get none, and it is disabled while it could not work.
+ * @param {Content} label
+ * @param {Callback} onclick
+ * @param {string} [style]
+ */
 export function action(label, onclick, style = '') {
   const disabled = Boolean(state.lostMs || state.overview?.outage);
   return state.login.may_change && h('button', { class: style, type: 'button', disabled, onclick }, label);
 }
 
-/** An `action` for the administrators of the cluster. */
+/**
+ * An `action` for the administrators of the cluster.
+ * @type {typeof action}
+ */
 export const adminAction = (...parameters) => isAdmin() && action(...parameters);
 
-/** A list of the consequences of a change. Entries that are false are skipped. */
+/**
+ * A list of the consequences of a change. Entries that are false are skipped.
+ * @param {...Content} lines
+ */
 export const effects = (...lines) =>
   h(
     'ul.effects',
     lines.filter(Boolean).map((line) => h('li', line)),
   );
 
-/** A row of buttons of which one is selected. `options` has pairs of a value and a label. */
+/**
+ * A row of buttons of which one is selected. `options` has pairs of a value and a label.
+ * @template T
+ * @param {string} label
+ * @param {[T, string, ...unknown[]][]} options
+ * @param {T} selected
+ * @param {(value: T) => unknown} select
+ */
 export function segments(label, options, selected, select) {
+  /** @param {[T, string, ...unknown[]]} option */
   const button = ([value, text]) =>
     h('button', { 'aria-pressed': String(value === selected), onclick: () => select(value) }, text);
   return h('div.segments', { role: 'group', 'aria-label': label }, options.map(button));
 }
 
+/**
+ * @param {string} placeholder
+ * @param {string} value
+ * @param {(text: string) => void} search
+ */
 export function searchBox(placeholder, value, search) {
+  /** @param {EventOn<HTMLInputElement>} event */
   const oninput = (event) => search(event.target.value.trim());
   return h(
     'label.search',
@@ -115,21 +166,39 @@ export function searchBox(placeholder, value, search) {
   );
 }
 
-/** The top of a page. `parent` is the address and the name of the page above it. */
+/**
+ * The top of a page. `parent` is the address and the name of the page above it.
+ * @param {{ title: string, parent?: string[], status?: Content }} options
+ * @param {...Content} controls
+ */
 export function heading({ title, parent, status }, ...controls) {
   const crumb = parent && h('a.crumb', { href: parent[0] }, parent[1]);
   return h('header.heading', h('div.title', crumb, h('h1', title), status), h('div.controls', controls));
 }
 
+/**
+ * @param {string} title
+ * @param {Content} aside
+ * @param {...Content} content
+ */
 export function card(title, aside, ...content) {
   return h('section.card', { key: title }, h('header', h('h2', title), aside), content);
 }
 
+/**
+ * @param {string} symbol
+ * @param {string} title
+ * @param {Content} text
+ * @param {...Content} more
+ */
 export function empty(symbol, title, text, ...more) {
   return h('div.empty', icon(symbol), h('h3', title), h('p', text), more);
 }
 
-/** A list of terms with their values. Entries that are false are skipped. */
+/**
+ * A list of terms with their values. Entries that are false are skipped.
+ * @param {...Content[]} entries
+ */
 export function facts(...entries) {
   return h(
     'dl.facts',
@@ -137,7 +206,10 @@ export function facts(...entries) {
   );
 }
 
-/** Turns the pages of the manual that a text cites into links. Content other than text is returned unchanged. */
+/**
+ * Turns the pages of the manual that a text cites into links. Content other than text is returned unchanged.
+ * @param {Content} content
+ */
 export function withManualLinks(content) {
   if (typeof content !== 'string') return content;
   return content
@@ -145,13 +217,21 @@ export function withManualLinks(content) {
     .map((part, index) => (index % 2 ? h('a.citation', { href: `/${part}`, target: '_blank' }, part) : part));
 }
 
-/** A message in the colour of `severity`, with further lines below it. */
+/**
+ * A message in the colour of `severity`, with further lines below it.
+ * @param {string} severity
+ * @param {Content} title
+ * @param {...Content} lines
+ */
 export function notice(severity, title, ...lines) {
   const details = lines.filter(Boolean).map((line) => h('p', withManualLinks(line)));
   return h('div.notice', { class: severity, role: 'alert' }, icon(severity), h('div', h('strong', title), details));
 }
 
-/** Shows an error of the API. */
+/**
+ * Shows an error of the API.
+ * @param {Failure} failure
+ */
 export function failure({ message, cause, remedy, code }) {
   const title = [format.sentence(message), code && h('code.code', code)];
   return notice('error', title, cause && format.sentence(cause), remedy && `What to do: ${remedy}`);
@@ -160,11 +240,16 @@ export function failure({ message, cause, remedy, code }) {
 /**
  * A table. A column has a `title`, a function `cell` that is called with the row, and optionally a `class` and a
  * `sorted` direction. The class `wide` hides a column on a phone, `number` aligns it right, and `fill` lets it wrap.
+ * @template Row
+ * @param {Column<NoInfer<Row>>[]} columns
+ * @param {Row[]} rows
+ * @param {(row: Row) => string | number} key
  */
 export function table(columns, rows, key) {
   const head = columns.map((column) =>
     h('th', { class: column.class, scope: 'col', 'aria-sort': column.sorted }, column.title),
   );
+  /** @param {Row} item */
   const row = (item) =>
     h(
       'tr',
@@ -175,18 +260,35 @@ export function table(columns, rows, key) {
   return h('div.table', { tabindex: 0 }, h('table', h('thead', h('tr', head)), h('tbody', rows.map(row))));
 }
 
-/** A card with a table of named objects, or with `hint` if there are none. */
+/**
+ * A card with a table of named objects, or with `hint` if there are none.
+ * @template {{ name?: string, id?: string | number }} Row
+ * @param {string} title
+ * @param {Content} controls
+ * @param {Column<NoInfer<Row>>[]} columns
+ * @param {Row[]} rows
+ * @param {Content} [hint]
+ */
 export function listCard(title, controls, columns, rows, hint) {
   const content = rows.length ? table(columns, rows, (row) => row.name ?? row.id) : h('p.note', hint);
   return card(title, h('div.controls', controls), content);
 }
 
-/** The last column of a table, with the buttons that `cell` returns. */
+/**
+ * The last column of a table, with the buttons that `cell` returns.
+ * @template Row
+ * @param {(row: Row) => Content} cell
+ * @returns {Column<Row>}
+ */
 export const actionColumn = (cell) => ({
   title: h('span.unseen', 'Actions'),
   class: 'actions',
   cell: (row) => h('div.controls', cell(row)),
 });
 
-/** Formats a measurement of I/O, or shows a dash if there is none. */
+/**
+ * Formats a measurement of I/O, or shows a dash if there is none.
+ * @param {number} value
+ * @param {(value: number) => Content} formatter
+ */
 export const measured = (value, formatter) => (value ? formatter(value) : muted(format.NONE));

@@ -31,6 +31,9 @@ import {
   volumeLink,
 } from '../widgets.js';
 
+/** @typedef {Api.LatestBackup | Api.Drill | Api.Standby | Api.VolumeCoverage} VolumeRow */
+/** @typedef {VolumeRow | Api.Job | Api.Repository | Api.Tier} AnyRow */
+
 const SHOWN_MAX = 50;
 /** Of the tasks that have ended, only the latest few failures are shown. */
 const FAILURES_MAX = 3;
@@ -39,10 +42,15 @@ const FAILURE_SHOWN_MS = 86400000;
 const PROBLEMS = ['failed', 'damaged', 'overdue', 'lagging', 'behind'];
 
 const none = () => muted(format.NONE);
+/** @param {Api.Job} task */
 const hasEnded = (task) => task.ended_ms > 0;
+/** @param {VolumeRow} row */
 const subject = ({ volume, repository }) => [volumeLink(volume), h('small', repository)];
 
-/** Returns the state of one entry of `/backups`. */
+/**
+ * Returns the state of one entry of `/backups`.
+ * @param {Api.LatestBackup} row
+ */
 export function backupState({ backup, failure, overdue_since_ms: overdue }) {
   if (failure) return 'failed';
   if (backup?.damaged) return 'damaged';
@@ -50,16 +58,25 @@ export function backupState({ backup, failure, overdue_since_ms: overdue }) {
   return backup ? 'current' : 'waiting';
 }
 
-/** Returns the state of one entry of `/drills`. */
+/**
+ * Returns the state of one entry of `/drills`.
+ * @param {Api.Drill} drill
+ */
 export const drillState = (drill) => (drill.failure ? 'failed' : drill.overdue_since_ms ? 'overdue' : 'passed');
 
-/** A column with a badge, and the reason for a failure below it. */
+/**
+ * A column with a badge, and the reason for a failure below it.
+ * @template {Api.LatestBackup | Api.Drill | Api.Standby} Row
+ * @param {(row: Row) => string} state
+ * @returns {Column<Row>}
+ */
 const stateColumn = (state) => ({
   title: 'State',
   class: 'fill',
   cell: (row) => [badge(state(row)), row.failure && h('small.wide', format.sentence(row.failure))],
 });
 
+/** @param {Api.Job} task */
 function progress(task) {
   const ratio = task.done_bytes / task.total_bytes;
   const isMeasured = task.state === 'running' && task.total_bytes > 0;
@@ -75,6 +92,7 @@ function progress(task) {
   ];
 }
 
+/** @type {Column<Api.Job>[]} */
 const TASKS = [
   {
     title: 'Job',
@@ -85,6 +103,7 @@ const TASKS = [
   { title: 'Started', class: 'wide', cell: (task) => time(task.started_ms) },
   actionColumn((task) => !hasEnded(task) && !task.cancel_requested && action('Cancel', () => cancelJob(task), 'small')),
 ];
+/** @type {Column<Api.LatestBackup>[]} */
 const BACKUPS = [
   { title: 'Volume', cell: subject },
   stateColumn(backupState),
@@ -98,6 +117,7 @@ const BACKUPS = [
   { title: 'Took', class: 'number wide', cell: (row) => (row.backup ? format.elapsed(row.duration_ms) : none()) },
   actionColumn((row) => row.backup && action('Restore', () => restoreBackup(row), 'small')),
 ];
+/** @type {Column<Api.Drill>[]} */
 const DRILLS = [
   { title: 'Volume', cell: subject },
   stateColumn(drillState),
@@ -110,6 +130,7 @@ const DRILLS = [
     cell: (drill) => (drill.failure ? none() : format.elapsed(drill.restore_ms)),
   },
 ];
+/** @type {Column<Api.Standby>[]} */
 const STANDBYS = [
   { title: 'Volume', cell: subject },
   stateColumn(({ state }) => state),
@@ -124,14 +145,18 @@ const STANDBYS = [
   },
 ];
 
+/** @type {Column<Api.VolumeCoverage>} */
 const NEWEST = {
   title: 'Newest backup',
   cell: ({ backup, repository }) => (backup ? [time(backup.taken_ms), h('small', repository)] : muted('None')),
 };
+/** @type {Column<Api.VolumeCoverage>} */
 const VOLUME = { title: 'Volume', class: 'fill', cell: ({ volume }) => volumeLink(volume) };
+/** @param {Api.VolumeCoverage} row */
 const restoreButton = (row) => row.backup && action('Restore', () => restoreBackup(row), 'small');
 const isWarnedAbout = () => state.overview.cluster.checks.some(({ code }) => code === 'BACKUP_UNCOVERED');
 
+/** @type {Column<Api.VolumeCoverage>[]} */
 const UNPROTECTED = [
   VOLUME,
   NEWEST,
@@ -142,7 +167,9 @@ const UNPROTECTED = [
     isWarnedAbout() && adminAction('Stop warning', () => releaseFromBackups(row.volume), 'small'),
   ]),
 ];
+/** @type {Column<Api.VolumeCoverage>[]} */
 const SCHEDULED = [VOLUME, { title: 'State', cell: (row) => badge(row.state) }, NEWEST, actionColumn(restoreButton)];
+/** @type {Column<Api.VolumeCoverage>[]} */
 const DELETED = [
   {
     title: 'Volume',
@@ -156,6 +183,7 @@ const DELETED = [
   actionColumn(restoreButton),
 ];
 
+/** @param {Api.Repository} repository */
 function upkeep({ damaged, metadata_failure: failure, metadata_ms: metadata, node_failures: nodes }) {
   if (nodes.length > 0)
     return h(
@@ -169,6 +197,7 @@ function upkeep({ damaged, metadata_failure: failure, metadata_ms: metadata, nod
   return metadata ? ['Metadata saved', h('small', time(metadata))] : none();
 }
 
+/** @type {Column<Api.Repository>[]} */
 const REPOSITORIES = [
   { title: 'Name', class: 'fill', cell: ({ name, url }) => [h('strong.name', name), h('small', url)] },
   {
@@ -183,6 +212,7 @@ const REPOSITORIES = [
     adminAction('Remove', () => removeRepository(repository), 'small danger'),
   ]),
 ];
+/** @type {Column<Api.Tier>[]} */
 const TIERS = [
   {
     title: 'Tier',
@@ -194,32 +224,61 @@ const TIERS = [
   { title: 'Cost per month', class: 'number wide', cell: (tier) => tier.cost_per_month.toFixed(2) },
 ];
 
-/** Returns the running tasks, then the queued ones, and then the latest failures. */
+/**
+ * Returns the running tasks, then the queued ones, and then the latest failures.
+ * @param {Api.Job[]} tasks
+ */
 function notableTasks(tasks) {
+  /** @param {Api.JobState} state */
   const withState = (state) => tasks.filter((task) => task.state === state);
   const failures = withState('failed').filter((task) => now() - task.ended_ms < FAILURE_SHOWN_MS);
   return [...withState('running'), ...withState('queued'), ...failures.slice(-FAILURES_MAX).reverse()];
 }
 
-const keyOf = (row) => row.job ?? row.name ?? row.tier ?? `${row.repository} ${row.volume} ${row.backup?.lineage}`;
+/** @param {AnyRow} row */
+function keyOf(row) {
+  if ('job' in row) return row.job;
+  if ('name' in row) return row.name;
+  if ('tier' in row) return row.tier;
+  // Drills and standbys have only the ID of their backup.
+  return `${row.repository} ${row.volume} ${typeof row.backup === 'string' ? undefined : row.backup?.lineage}`;
+}
 
+/**
+ * @template {AnyRow} Row
+ * @param {string} title
+ * @param {Content} hint
+ * @param {Column<Row>[]} columns
+ * @param {Row[]} rows
+ */
 function section(title, hint, columns, rows) {
   const more =
     rows.length > SHOWN_MAX && h('footer', muted(`The first ${SHOWN_MAX} of ${format.integer(rows.length)}`));
   return rows.length > 0 && card(title, muted(hint), table(columns, rows.slice(0, SHOWN_MAX), keyOf), more);
 }
 
+/** @param {PageContext} context */
 export function open({ reload }) {
-  let data, coverage;
+  /** @type {Api.Jobs & Partial<Api.Repositories & Api.LatestBackups & Api.Drills & Api.Standbys & Api.Tiers>} */
+  let data;
+  /** @type {Api.VolumeCoverage[]} */
+  let coverage;
   let search = '';
 
-  /** Returns the rows that match the search, with the problems first. */
+  /**
+   * Returns the rows that match the search, with the problems first.
+   * @template {VolumeRow} Row
+   * @param {Row[]} rows
+   * @param {(row: Row) => string} state
+   */
   function matching(rows, state) {
+    /** @param {Row} row */
     const hasProblem = (row) => PROBLEMS.includes(state(row));
     const found = rows.filter(({ volume }) => volume.toLowerCase().includes(search));
-    return found.sort((a, b) => hasProblem(b) - hasProblem(a));
+    return found.sort((a, b) => Number(hasProblem(b)) - Number(hasProblem(a)));
   }
 
+  /** @param {...Api.CoverageState} states */
   const covered = (...states) =>
     matching(
       coverage.filter((row) => states.includes(row.state)),
@@ -240,6 +299,7 @@ export function open({ reload }) {
     section('Tiers', null, TIERS, data.tiers),
   ];
 
+  /** @param {string} text */
   function onsearch(text) {
     search = text.toLowerCase();
     reload();
@@ -247,6 +307,7 @@ export function open({ reload }) {
 
   function view() {
     const isEmpty = ownProject() ? !coverage.length : !data.repositories.length;
+    /** @type {[string, string]} */
     const advice = ownProject()
       ? ['No volumes yet', 'The backups of your volumes will appear here.']
       : ['No backup repository', 'A repository keeps copies outside this cluster, on a NAS or an S3 server.'];

@@ -8,17 +8,23 @@ import { fireDrill } from '../tasks/hosts.js';
 import { showJob } from '../tasks/jobs.js';
 import { adminAction, badge, card, effects, empty, failure, heading, muted, table, time } from '../widgets.js';
 
+/** @type {Column<Api.AreaCheck>[]} */
 const AREAS = [
   { title: 'Area', cell: ({ area }) => h('strong', format.sentence(area ?? 'other')) },
   { title: 'Result', cell: ({ result }) => badge(result ?? 'unknown') },
   { title: 'Details', class: 'fill', cell: ({ details }) => details },
 ];
+/** @type {Column<Api.StageLatency>[]} */
 const STAGES = [
   { title: 'Stage', cell: ({ stage }) => format.sentence((stage ?? 'other').replace('-', ' ')) },
   { title: 'Where', class: 'fill', cell: ({ where }) => where },
   { title: 'Time', class: 'number', cell: ({ seconds }) => format.latency(seconds) },
 ];
 
+/**
+ * @param {Api.Diagnosis} diagnosis
+ * @param {number} checkedMs
+ */
 function report({ findings, elsewhere, checks, not_checked: skipped, volume }, checkedMs) {
   const latency = volume?.latency;
   return [
@@ -60,10 +66,18 @@ function drillCard() {
   );
 }
 
+/** @param {PageContext} context */
 export function open({ name, reload }) {
   const title = name ? `Doctor: ${name}` : 'Doctor';
   let isChecking = false;
-  let diagnosis, error, checkedMs, changeCount;
+  /** @type {Api.Diagnosis} */
+  let diagnosis;
+  /** @type {Failure} */
+  let error;
+  /** @type {number} */
+  let checkedMs;
+  /** @type {number} */
+  let changeCount;
 
   async function check() {
     isChecking = true;

@@ -9,6 +9,7 @@ import { badge, empty, heading, muted, searchBox, segments, table } from '../wid
 const LOG_LENGTH = 10000;
 const PAGE_SIZE = 100;
 
+/** @type {Column<Api.Event>[]} */
 const COLUMNS = [
   { title: 'Time', class: 'wide', cell: (event) => muted(format.timestamp(event.time_ms)) },
   { title: 'Severity', cell: (event) => badge(event.severity) },
@@ -20,13 +21,19 @@ const COLUMNS = [
   { title: 'Requested by', class: 'wide', cell: (event) => muted(event.caller) },
 ];
 
-/** Shows `events`, which are oldest first, with the latest at the top. */
+/**
+ * Shows `events`, which are oldest first, with the latest at the top.
+ * @param {Api.Event[]} events
+ */
 export const eventTable = (events) => table(COLUMNS, events.toReversed(), (event) => event.number);
 
+/** @param {PageContext} context */
 export function open({ reload }) {
   const selection = { search: '', onlyProblems: false, limit: PAGE_SIZE };
+  /** @type {Api.Event[]} */
   let events = [];
 
+  /** @param {Partial<typeof selection>} change */
   function select(change) {
     Object.assign(selection, { limit: PAGE_SIZE }, change);
     reload();
@@ -40,6 +47,7 @@ export function open({ reload }) {
 
   function view() {
     const { search, onlyProblems, limit } = selection;
+    /** @param {Api.Event} event */
     const matches = ({ text, caller, severity }) =>
       (!onlyProblems || severity !== 'info') && `${text} ${caller ?? ''}`.toLowerCase().includes(search);
     const found = events.filter(matches);

@@ -1,6 +1,6 @@
 // The guests of Proxmox VE, each with its disks.
 
-import { get, ownProject } from '../api.js';
+import { absent, get, ownProject } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { backUpGuest, groupByGuest, rewindGuest, snapshotGuest } from '../tasks/guests.js';
@@ -9,10 +9,15 @@ import { action, badge, empty, heading, muted, nodeLink, searchBox, table, volum
 const SHOWN_MAX = 100;
 const PAGE_MAX = 1000;
 
+/**
+ * @param {number} offset
+ * @param {number} limit
+ */
 const findDisks = (offset, limit) => get('/search/volumes', { selector: 'pve.owner,pve.guest', offset, limit });
 
 export const isRelevant = async () => (await findDisks(0, 1)).total > 0;
 
+/** @type {Column<Api.VolumeSummary>[]} */
 const COLUMNS = [
   { title: 'Disk', class: 'fill', cell: ({ name, labels }) => [volumeLink(name), h('small', labels['pve.disk'])] },
   { title: 'Attached', class: 'wide', cell: ({ attached }) => (attached ? nodeLink(attached) : muted(format.NONE)) },
@@ -20,11 +25,15 @@ const COLUMNS = [
   { title: 'Size', class: 'number', cell: (disk) => format.bytes(disk.size_bytes) },
 ];
 
+/** @param {PageContext} context */
 export function open({ reload }) {
+  /** @type {Guest[]} */
   let guests = [];
+  /** @type {Api.Repository[]} */
   let repositories = [];
   let search = '';
 
+  /** @param {Guest} guest */
   function guestCard(guest) {
     const notes = [
       guests.some(({ owner }) => owner !== guest.owner) && `Proxmox VE cluster ${guest.owner}`,
@@ -44,6 +53,7 @@ export function open({ reload }) {
     );
   }
 
+  /** @param {string} text */
   function onsearch(text) {
     search = text.toLowerCase();
     reload();
@@ -53,6 +63,7 @@ export function open({ reload }) {
     title: 'Guests',
     needsLeader: true,
     async load() {
+      /** @type {Api.VolumeMatch[]} */
       const disks = [];
       let page;
       do {
@@ -62,7 +73,7 @@ export function open({ reload }) {
       guests = groupByGuest(disks);
       if (ownProject()) return;
       // The guests are shown even if the repositories cannot be listed.
-      ({ repositories } = await get('/repositories').catch(() => ({ repositories: [] })));
+      repositories = (await get('/repositories').catch(absent))?.repositories ?? [];
     },
     view() {
       const found = guests.filter(({ title }) => title.toLowerCase().includes(search));

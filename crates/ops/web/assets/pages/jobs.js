@@ -6,6 +6,7 @@ import * as format from '../format.js';
 import { cancelJob, isRunning, jobName, showJob } from '../tasks/jobs.js';
 import { action, actionColumn, badge, bar, empty, heading, muted, table, time } from '../widgets.js';
 
+/** @param {Api.Job} job */
 function progress(job) {
   if (!isRunning(job))
     return [
@@ -26,6 +27,7 @@ function progress(job) {
   ];
 }
 
+/** @type {Column<Api.Job>[]} */
 const COLUMNS = [
   { title: 'Job', cell: (job) => [h('strong', jobName(job)), h('small.clipped', `${job.job} · ${job.target}`)] },
   { title: 'State', class: 'wide', cell: (job) => badge(isRunning(job) && job.reason ? 'stalled' : job.state) },
@@ -42,11 +44,14 @@ const COLUMNS = [
 ];
 
 export function open() {
+  /** @type {Api.Job[]} */
   let jobs;
   return {
     title: 'Jobs',
     async load() {
-      jobs = state.overview.cluster.jobs.toSorted((a, b) => isRunning(b) - isRunning(a) || b.started_ms - a.started_ms);
+      jobs = state.overview.cluster.jobs.toSorted(
+        (a, b) => Number(isRunning(b)) - Number(isRunning(a)) || b.started_ms - a.started_ms,
+      );
     },
     view: () => [
       heading({ title: 'Jobs' }),

@@ -2,19 +2,22 @@
 
 import * as account from '../account.js';
 import { get } from '../api.js';
-import { field, textInput } from '../dialog.js';
+import { field, textInput, valuesOf } from '../dialog.js';
 import { h } from '../dom.js';
 import { failure } from '../widgets.js';
 
 /**
  * Returns the function that describes the page. `enter` receives a successful login, and `error` is shown at first.
  * `invited` has the `user` and the `invitation` of a link.
+ * @param {{ enter: (login: Login) => void, draw: Callback, error: Failure, invited?: Values }} options
  */
 export function openLogin({ enter, draw, error, invited }) {
   let mode = invited ? 'invitation' : 'password';
   let isBusy = false;
   let hasProvider = false;
+  /** @param {Attributes} [more] */
   const nameField = (more) => field('Name', textInput('name', { autocomplete: 'username', ...more }));
+  /** @type {Record<string, { title?: string, fields: Content, logIn(values: Values): Promise<Login>, hint?: string[] }>} */
   const forms = {
     password: {
       fields: [nameField(), account.passwordFields()],
@@ -30,6 +33,7 @@ export function openLogin({ enter, draw, error, invited }) {
     },
   };
 
+  /** @param {() => Promise<Login>} logIn */
   async function attempt(logIn) {
     if (isBusy) return;
     isBusy = true;
@@ -44,16 +48,17 @@ export function openLogin({ enter, draw, error, invited }) {
     }
   }
 
+  /** @param {EventOn<HTMLFormElement>} event */
   function onsubmit(event) {
     event.preventDefault();
-    attempt(() => forms[mode].logIn(Object.fromEntries(new FormData(event.target))));
+    attempt(() => forms[mode].logIn(valuesOf(event.target)));
   }
 
   function switchMode() {
     mode = mode === 'password' ? 'token' : 'password';
     error = null;
     draw();
-    document.querySelector('.login input').focus();
+    /** @type {HTMLElement} */ (document.querySelector('.login input')).focus();
   }
 
   get('/session')
@@ -65,6 +70,10 @@ export function openLogin({ enter, draw, error, invited }) {
 
   return () => {
     const { title, fields, hint } = forms[mode];
+    /**
+     * @param {string} label
+     * @param {Callback} onclick
+     */
     const button = (label, onclick) => h('button', { type: 'button', onclick }, label);
     return h(
       'main.login',

@@ -34,18 +34,28 @@ import {
   usage,
 } from '../widgets.js';
 
+/** @typedef {Omit<Api.LinkActivity, 'peer'> & { peer: string }} Link A link with the name of its peer. */
+/** @typedef {Omit<Api.NodeSample, 'links'> & { links: Link[] }} LinkedNode */
+
 const PARENT = ['#/nodes', 'Nodes and drives'];
 /** A drive's latency is highlighted above this, where the default alert fires. */
 const SLOW_SECONDS = 0.02;
 
+/** @param {PageContext} context */
 export function open({ kind, name, reload }) {
   const noun = kind === 'drives' ? 'drive' : 'node';
   const charts = name ? new IoCharts({ [noun]: name }) : null;
-  let nodes, drives, subject;
+  /** @type {LinkedNode[]} */
+  let nodes;
+  /** @type {Api.DriveSample[]} */
+  let drives;
+  const findNode = () => nodes.find((node) => node.name === name);
+  const findDrive = () => drives.find((drive) => drive.id === name);
 
   async function load() {
     const [sample] = await Promise.all([fullSample(), charts?.load()]);
     const names = new Map(sample.nodes.map((node) => [node.id, node.name]));
+    /** @param {Api.LinkActivity} link */
     const named = (link) => ({ ...link, peer: names.get(link.peer) ?? `n${link.peer}` });
     nodes = sample.nodes.map((node) => ({ ...node, io: node.io ?? IDLE, links: node.links.map(named) }));
     // A failed drive reports nothing, but the metadata remembers its disk.
@@ -54,15 +64,20 @@ export function open({ kind, name, reload }) {
       model: drive.model || drive.hardware?.model,
       serial: drive.serial || drive.hardware?.serial,
     }));
-    subject = noun === 'drive' ? drives.find((drive) => drive.id === name) : nodes.find((node) => node.name === name);
+    const subject = noun === 'drive' ? findDrive() : findNode();
     if (name && !subject) throw { status: 404, message: `${noun} "${name}" not found` };
   }
 
+  /**
+   * @param {string} title
+   * @param {Api.IoRates} io
+   */
   const chartSection = (title, io) => [
     h('div.subheading', h('h2', title), charts.rangePicker(reload)),
     charts.view(io),
   ];
 
+  /** @param {Cluster['metads'][number]} metad */
   const removeWitness = (metad) =>
     !nodes.some((node) => node.name === metad.name) &&
     adminAction('Remove', () => removeHost(metad.name), 'small danger');
@@ -94,6 +109,7 @@ export function open({ kind, name, reload }) {
     ),
   ];
 
+  /** @param {LinkedNode} node */
   const nodeView = (node) => [
     heading(
       { title: name, parent: PARENT, status: nodeState(node) },
@@ -126,6 +142,7 @@ export function open({ kind, name, reload }) {
       ),
   ];
 
+  /** @param {Api.DriveSample} drive */
   const driveView = (drive) => [
     heading(
       { title: name, parent: PARENT, status: driveState(drive) },
@@ -156,28 +173,49 @@ export function open({ kind, name, reload }) {
     chartSection('I/O, including background work', drive.io),
   ];
 
-  const view = () => (!name ? allView() : noun === 'drive' ? driveView(subject) : nodeView(subject));
+  const view = () => (!name ? allView() : noun === 'drive' ? driveView(findDrive()) : nodeView(findNode()));
   return { title: name || PARENT[1], load, view, close: () => charts?.close() };
 }
 
+/**
+ * @param {'node' | 'drive'} kind
+ * @param {string} id
+ * @param {boolean} isDraining
+ * @param {string} [style]
+ */
 function drainButton(kind, id, isDraining, style) {
   return isDraining
     ? adminAction('Undrain', () => undrain(kind, id), style)
     : adminAction('Drain', () => drain(kind, id), style);
 }
 
+/** @param {Api.Node | Api.Drive} subject */
 const downFor = ({ down_since_ms: since }) => since && h('small', `for ${format.since(since)}`);
+/** @param {LinkedNode} node */
 const nodeState = (node) => [badge(node.state), node.maintenance && [' ', badge('maintenance')], downFor(node)];
+/** @param {Api.DriveSample} drive */
 const driveState = (drive) => [
   badge(drive.state),
   drive.smart_passed === false && [' ', badge('failing')],
   downFor(drive),
 ];
+/** @param {LinkedNode} node */
 const resources = (node) => `${node.cpu_cores.toFixed(2)} cores, ${format.bytes(node.memory_bytes)}`;
+/**
+ * @param {boolean} isBad
+ * @param {string} text
+ */
 const flagged = (isBad, text) => h('span', { class: isBad && 'short' }, text);
+/** @param {Api.DriveSample} drive */
 const wear = ({ wear_ratio: ratio }) =>
   ratio === null ? muted(format.NONE) : flagged(ratio >= 0.8, format.percent(ratio));
 
+/**
+ * @param {string} title
+ * @param {keyof Api.IoRates} field
+ * @param {string} style
+ * @returns {Column<Api.DriveSample>}
+ */
 const latencyColumn = (title, field, style) => ({
   title,
   class: style,
@@ -185,6 +223,7 @@ const latencyColumn = (title, field, style) => ({
     measured(recent?.[field], (seconds) => flagged(seconds > SLOW_SECONDS, format.latency(seconds))),
 });
 
+/** @param {Api.DriveSample} drive */
 function errors({ bad_blocks: bad, media_errors: media }) {
   const parts = [bad > 0 && format.count(bad, 'bad block'), media > 0 && format.count(media, 'media error')].filter(
     Boolean,
@@ -192,6 +231,7 @@ function errors({ bad_blocks: bad, media_errors: media }) {
   return parts.length ? flagged(true, parts.join(', ')) : muted('None');
 }
 
+/** @type {Column<LinkedNode>[]} */
 const NODE_COLUMNS = [
   {
     title: 'Node',
@@ -217,6 +257,7 @@ const NODE_COLUMNS = [
   { ...actionColumn((node) => drainButton('node', node.name, node.draining, 'small')), class: 'actions wide' },
 ];
 
+/** @type {Column<Api.DriveSample>[]} */
 const DRIVE_COLUMNS = [
   {
     title: 'Drive',
@@ -239,6 +280,7 @@ const DRIVE_COLUMNS = [
   },
 ];
 
+/** @type {Column<Link>[]} */
 const LINK_COLUMNS = [
   { title: 'Peer', cell: ({ peer }) => nodeLink(peer) },
   { title: 'State', cell: ({ connected }) => badge(connected ? 'up' : 'not connected') },
@@ -251,12 +293,14 @@ const LINK_COLUMNS = [
   },
 ];
 
+/** @type {Column<Cluster['metads'][number]>[]} */
 const METAD_COLUMNS = [
   { title: 'Host', cell: ({ name, address }) => [h('strong', name), h('small', address)] },
   { title: 'Role', cell: ({ leader, voter }) => (leader ? 'Leader' : voter ? 'Voter' : 'Standby') },
   { title: 'State', cell: ({ up }) => badge(up ? 'up' : 'down') },
 ];
 
+/** @param {Api.DriveSample[]} drives */
 function driveCard(drives) {
   if (!drives.length)
     return card(
@@ -271,13 +315,19 @@ function driveCard(drives) {
   );
 }
 
+/** @param {LinkedNode[]} nodes */
 function linkMatrix(nodes) {
+  /**
+   * @param {LinkedNode} from
+   * @param {LinkedNode} to
+   */
   const cell = (from, to) => {
     const link = from.links.find(({ peer }) => peer === to.name);
     if (!link) return from !== to && muted(format.NONE);
     const title = `Sent ${format.throughput(link.sent_bytes_per_second)}, received ${format.throughput(link.received_bytes_per_second)}`;
     return link.connected ? h('span', { title }, format.latency(link.round_trip_seconds)) : flagged(true, 'No link');
   };
+  /** @type {Column<LinkedNode>[]} */
   const peers = nodes.map((to) => ({ title: to.name, class: 'number', cell: (from) => cell(from, to) }));
   return table([{ title: 'From', cell: (node) => nodeLink(node.name) }, ...peers], nodes, (node) => node.id);
 }

@@ -1,7 +1,7 @@
 // The overview: health, I/O, capacity, the busiest volumes and the latest events.
 
 import { get, state } from '../api.js';
-import { Chart, History, IoCharts, RANGE_LABELS } from '../charts.js';
+import { Chart, History, IoCharts, rangeOptions } from '../charts.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { findingsOf, problemList } from '../problems.js';
@@ -32,11 +32,13 @@ const HEADLINES = {
   HEALTH_WARN: 'The cluster needs attention',
   HEALTH_ERR: 'The cluster has a serious problem',
 };
+/** @type {Api.HistoryRange[]} */
 const CAPACITY_RANGES = ['hour', 'day', 'month', 'year'];
 /** The capacity chart starts with the longest range that has this many points. */
 const POINTS_MIN = 24;
 const EVENTS_SHOWN = 6;
 
+/** @param {PageContext} context */
 export function open({ reload }) {
   const start = guidedStart(reload);
   const charts = new IoCharts();
@@ -51,7 +53,12 @@ export function open({ reload }) {
     floor: 2 ** 20,
     binary: true,
   });
-  let [capacityRange, capacityData, events] = [null, null, []];
+  /** @type {Api.HistoryRange} */
+  let capacityRange = null;
+  /** @type {ReturnType<typeof withForecast>} */
+  let capacityData = null;
+  /** @type {Api.Event[]} */
+  let events = [];
 
   async function loadCapacity() {
     let range;
@@ -71,15 +78,10 @@ export function open({ reload }) {
 
   function view() {
     const { cluster, outage } = state.overview;
-    const picker = segments(
-      'Period of the capacity chart',
-      CAPACITY_RANGES.map((range) => [range, RANGE_LABELS[range]]),
-      capacityRange,
-      (range) => {
-        capacityRange = range;
-        reload();
-      },
-    );
+    const picker = segments('Period of the capacity chart', rangeOptions(CAPACITY_RANGES), capacityRange, (range) => {
+      capacityRange = range;
+      reload();
+    });
     return [
       heading({ title: 'Overview' }, charts.rangePicker(reload)),
       !outage && health(state.overview),
@@ -98,12 +100,23 @@ export function open({ reload }) {
     title: 'Overview',
     load: () => Promise.all([charts.load(), loadCapacity(), loadEvents(), start.load()]),
     view,
-    close: () => [charts, capacityChart].forEach((chart) => chart.close()),
+    close() {
+      charts.close();
+      capacityChart.close();
+    },
   };
 }
 
+/** @param {Overview} overview */
 function health({ health: level, cluster }) {
   const voters = cluster.metads.filter((metad) => metad.voter);
+  /**
+   * @param {string} label
+   * @param {string} page
+   * @param {number} good
+   * @param {number} all
+   * @param {string} word
+   */
   const tally = (label, page, good, all, word) =>
     h(
       'a.tally',
@@ -141,10 +154,15 @@ function health({ health: level, cluster }) {
   );
 }
 
-/** Extends the history by a quarter of its length at the current rate of growth. */
+/**
+ * Extends the history by a quarter of its length at the current rate of growth.
+ * @param {Api.CapacityHistory} history
+ * @param {number} bytesPerDay
+ */
 function withForecast(history, bytesPerDay) {
   const { time_ms: times, stored_bytes: stored, usable_bytes: usable } = history;
-  const forecast = times.map(() => null);
+  /** @type {number[]} */
+  const forecast = Array(times.length).fill(null);
   if (!(bytesPerDay > 0) || times.length < 2) return { ...history, forecast_bytes: forecast };
   const aheadMs = (times.at(-1) - times[0]) / 4;
   return {
@@ -157,6 +175,7 @@ function withForecast(history, bytesPerDay) {
   };
 }
 
+/** @param {Api.CapacitySummary} summary */
 function forecastFact({ days_until_full: days, growth_bytes_per_day: growth }) {
   if (growth === null) return ['Forecast', muted('Needs an hour of history')];
   if (days === null) return ['Forecast', 'Not growing'];
@@ -164,11 +183,16 @@ function forecastFact({ days_until_full: days, growth_bytes_per_day: growth }) {
   return [`Growing ${format.bytes(growth)} a day`, `Full in ${left}`];
 }
 
+/** @param {Api.CapacitySummary} summary */
 function nodeLossText({ free_after_node_loss_bytes: free }) {
   if (free === null) return muted('No spare node');
   return free < 0 ? h('span.short', `${format.bytes(-free)} too little to rebuild`) : `${format.bytes(free)} free`;
 }
 
+/**
+ * @param {Api.CapacitySummary} space
+ * @param {Content} chart
+ */
 function capacity(space, chart) {
   if (!space.raw_bytes)
     return empty(
@@ -200,6 +224,7 @@ function capacity(space, chart) {
   ];
 }
 
+/** @param {Cluster} cluster */
 function busiest({ busiest: volumes, volumes: total }) {
   if (!total)
     return empty(
@@ -211,6 +236,7 @@ function busiest({ busiest: volumes, volumes: total }) {
   if (!volumes.length)
     return empty('overview', 'All volumes are idle', 'A volume appears here when a guest reads or writes it.');
   const most = format.totalIops(volumes[0].io);
+  /** @type {Column<Api.VolumeSample>[]} */
   const columns = [
     { title: 'Volume', cell: ({ name, nodes }) => [volumeLink(name), h('small', `on ${nodes.join(', ')}`)] },
     {

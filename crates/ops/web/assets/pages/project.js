@@ -1,6 +1,6 @@
 // The overview for a member of a project.
 
-import { get, isProjectAdmin, ownProject, state } from '../api.js';
+import { absent, get, isProjectAdmin, ownProject, state } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { editDefinition } from '../tasks/catalog.js';
@@ -22,17 +22,23 @@ import {
 export function open() {
   const name = ownProject();
   const title = `Project ${name}`;
-  let project, space, volumes;
+  /** @type {Api.Definition} */
+  let project;
+  /** @type {Api.Capacity} */
+  let space;
+  /** @type {Api.VolumeMatch[]} */
+  let volumes;
 
   async function load() {
     [project, space, { volumes }] = await Promise.all([
       get('/projects/{name}', { name }),
       // The call fails if the project's defaults fit no pool. The page must still let its administrator correct them.
-      get('/capacity').catch(() => null),
+      get('/capacity').catch(absent),
       get('/search/volumes', { sort: 'iops', limit: 10 }),
     ]);
   }
 
+  /** @type {Column<Api.VolumeMatch>[]} */
   const columns = [
     { title: 'Volume', class: 'fill', cell: (volume) => volumeLink(volume.name) },
     { title: 'State', cell: (volume) => badge(volume.state) },

@@ -15,18 +15,22 @@ import {
 } from '../tasks/schedules.js';
 import { action, actionColumn, adminAction, badge, heading, listCard, muted } from '../widgets.js';
 
+/** @param {number} ms */
 function nextRun(ms) {
   if (!Number.isFinite(ms)) return muted(format.NONE);
   return h('time', { title: format.timestamp(ms) }, ms > now() ? `in ${format.duration((ms - now()) / 1000)}` : 'Due');
 }
 
+/** @param {(Api.SelectedVolume | Api.PolicyVolume)[]} rows */
 const volumeNames = (rows) =>
   format.names(
     rows.map(({ volume }) => volume),
     4,
   ) || 'No volumes';
+/** @type {Column<Api.BackupPolicy | Api.Policy>} */
 const KEEPS = { title: 'Keeps', class: 'wide', cell: ({ keep }) => retentionText(keep) };
 
+/** @type {Column<Api.BackupPolicy>[]} */
 const BACKUPS = [
   {
     title: 'Schedule',
@@ -51,6 +55,7 @@ const BACKUPS = [
   ]),
 ];
 
+/** @type {Column<Api.Policy>[]} */
 const SNAPSHOTS = [
   {
     title: 'Schedule',
@@ -75,7 +80,10 @@ const SNAPSHOTS = [
 ];
 
 export function open() {
-  let snapshots, backups;
+  /** @type {Api.Policies} */
+  let snapshots;
+  /** @type {Api.BackupPolicies} */
+  let backups;
   return {
     title: 'Schedules',
     needsLeader: true,

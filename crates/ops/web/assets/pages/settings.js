@@ -9,6 +9,7 @@ import * as login from '../settings/login.js';
 import * as users from '../settings/users.js';
 import { heading, segments } from '../widgets.js';
 
+/** @type {[string, string, PageModule][]} */
 const TABS = [
   ['cluster', 'Cluster', cluster],
   ['alerts', 'Alerts', alerts],
@@ -18,6 +19,7 @@ const TABS = [
   ['audit', 'Audit log', audit],
 ];
 
+/** @param {PageContext} context */
 export function open(context) {
   const [selected, title, module] = TABS.find(([name]) => isAdmin() && name === context.name) ?? TABS[0];
   const { load, view } = module.open(context);

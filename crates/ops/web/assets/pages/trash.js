@@ -8,6 +8,7 @@ import { action, actionColumn, empty, heading, muted, searchBox, table, time } f
 
 const SHOWN_MAX = 100;
 
+/** @param {Api.TrashedVolume} volume */
 function expiry({ retained_until_ms: until, clones }) {
   const note = clones.length > 0 && h('small', `Kept while it has clones: ${clones.join(', ')}`);
   return [
@@ -20,6 +21,7 @@ function expiry({ retained_until_ms: until, clones }) {
   ];
 }
 
+/** @type {Column<Api.TrashedVolume>[]} */
 const COLUMNS = [
   { title: 'Name', cell: ({ name, id }) => [h('strong.name', { title: name }, name), h('small', id)] },
   { title: 'Size', class: 'number wide', cell: (volume) => format.bytes(volume.size_bytes) },
@@ -32,8 +34,11 @@ const COLUMNS = [
   ]),
 ];
 
+/** @param {PageContext} context */
 export function open({ reload }) {
-  let [volumes, search] = [[], ''];
+  /** @type {Api.TrashedVolume[]} */
+  let volumes = [];
+  let search = '';
 
   function content() {
     if (!volumes.length)
@@ -43,6 +48,7 @@ export function open({ reload }) {
         'A deleted volume stays here for a while, and can be undeleted with its snapshots.',
       );
     const found = volumes.filter(({ name }) => name.toLowerCase().includes(search));
+    /** @param {string} text */
     const onsearch = (text) => {
       search = text.toLowerCase();
       reload();

@@ -37,6 +37,9 @@ import {
 } from '../widgets.js';
 import { backupState, drillState } from './backups.js';
 
+/** @typedef {Awaited<ReturnType<typeof fetchBackups>>} Backups */
+/** @typedef {{ drives: Api.DriveSample[], volumes: (Api.VolumeSample | Api.VolumeMatch)[] }} Sample */
+
 /** The tree is expensive, so it is fetched this rarely unless there is a sign that it has changed. */
 const TREE_INTERVAL_MS = 20000;
 /** The number of volumes whose snapshots the tree shows. Each costs a request to the leader. */
@@ -58,17 +61,24 @@ const SETTINGS = {
   expires: 'Expires',
 };
 
-/** Returns the snapshots of a volume and of its clones, by volume. Beyond the limit, a clone appears without any. */
+/**
+ * Returns the snapshots of a volume and of its clones, by volume. Beyond the limit, a clone appears without any.
+ * @param {string} root
+ */
 async function fetchTree(root) {
+  /** @type {Map<string, Api.Snapshot[]>} */
   const tree = new Map([[root, []]]);
   let fetched = 0;
   // The iteration also visits the clones that it adds.
   for (const name of tree.keys()) {
     if (fetched++ === TREE_VOLUMES_MAX) break;
-    const { snapshots } = await get('/volumes/{volume}/snapshots', { volume: name }).catch((error) => {
+    /** @type {Api.Snapshot[]} */
+    let snapshots = [];
+    try {
+      ({ snapshots } = await get('/volumes/{volume}/snapshots', { volume: name }));
+    } catch (error) {
       if (error.status !== 404) throw error;
-      return { snapshots: [] };
-    });
+    }
     tree.set(name, snapshots);
     // A clone with a space in its name is in the trash.
     const clones = snapshots.flatMap((snapshot) => snapshot.clones).filter((clone) => !clone.includes(' '));
@@ -77,12 +87,17 @@ async function fetchTree(root) {
   return tree;
 }
 
-/** Returns the parts of a sample that the page needs. A project's members see no drives. */
+/**
+ * Returns the parts of a sample that the page needs. A project's members see no drives.
+ * @param {string} name
+ * @returns {Promise<Sample>}
+ */
 async function fetchSample(name) {
   if (!ownProject()) return fullSample();
   return { drives: [], volumes: (await get('/search/volumes', { search: name })).volumes };
 }
 
+/** @param {string} volume */
 async function fetchBackups(volume) {
   const [{ repositories }, { volumes }, { drills }] = await Promise.all([
     get('/repositories'),
@@ -92,10 +107,24 @@ async function fetchBackups(volume) {
   return { repositories, volumes, drills };
 }
 
+/** @param {PageContext} context */
 export function open({ name, reload }) {
   const charts = new IoCharts({ volume: name });
   const expanded = new Set();
-  let volume, sample, settings, tree, treeVersion, backups, nodes;
+  /** @type {Api.VolumeDetail} */
+  let volume;
+  /** @type {Sample} */
+  let sample;
+  /** @type {Api.VolumeProperties['properties']} */
+  let settings;
+  /** @type {Map<string, Api.Snapshot[]>} */
+  let tree;
+  /** @type {string} */
+  let treeVersion;
+  /** @type {Backups} */
+  let backups;
+  /** @type {Api.StorageNode[]} */
+  let nodes;
 
   async function load() {
     [volume, sample] = await Promise.all([get('/volumes/{name}', { name }), fetchSample(name)]);
@@ -115,12 +144,19 @@ export function open({ name, reload }) {
     };
     const loadBackups = async () => {
       // The rest of the page works even if the backups cannot be listed.
+      /** @type {Backups} */
       const none = { repositories: [], volumes: [], drills: [] };
       backups = ownProject() ? none : await fetchBackups(name).catch(() => none);
     };
     await Promise.all([charts.load(), loadBackups(), version !== treeVersion && loadTree()]);
   }
 
+  /**
+   * @template Item
+   * @param {string} key
+   * @param {Item[]} items
+   * @param {(item: Item) => Content} describe
+   */
   function branch(key, items, describe) {
     const visible = expanded.has(key) ? items : items.slice(0, BRANCH_MAX);
     const onclick = () => expanded.add(key) && reload();
@@ -130,8 +166,14 @@ export function open({ name, reload }) {
     return items.length > 0 && h('ul', visible.map(describe), more);
   }
 
-  /** `ancestors` guards against a cycle, which renames during the request could produce. */
+  /**
+   * `ancestors` guards against a cycle, which renames during the request could produce.
+   * @param {string} owner
+   * @param {string[]} ancestors
+   * @returns {Content}
+   */
   function snapshotsOf(owner, ancestors) {
+    /** @param {string} child */
     const clone = (child) =>
       h(
         'li',
@@ -139,6 +181,7 @@ export function open({ name, reload }) {
         h('div.row', icon('volumes'), h('div', tree.has(child) ? volumeLink(child) : child, h('small', 'Clone'))),
         !ancestors.includes(child) && snapshotsOf(child, [...ancestors, child]),
       );
+    /** @param {Api.Snapshot} item */
     const snapshot = (item) => h('li', { key: item.name }, snapshotRow(item), branch(item.name, item.clones, clone));
     return branch(owner, (tree.get(owner) ?? []).toReversed(), snapshot);
   }
@@ -199,10 +242,16 @@ export function open({ name, reload }) {
   return { title: name, needsLeader: true, load, view, close: () => charts.close() };
 }
 
+/**
+ * @param {string} name
+ * @param {string} label
+ */
 const doctorLink = (name, label) => !ownProject() && h('a', { href: path`#/doctor/${name}` }, label);
 
+/** @param {Api.VolumeDetail} volume */
 function problems(volume) {
   const { name, hold, session, faults, resync, inherits_plaintext: inheritsPlaintext } = volume;
+  /** @param {Api.Fault} fault */
   const fault = ({ node, reason, action: remedy }) =>
     `${node ? `${node}: ${reason}` : format.sentence(reason)}; ${remedy}.`;
   const progress =
@@ -224,8 +273,17 @@ function problems(volume) {
   ];
 }
 
-/** Returns the entries for the latest backup and drill in each repository. */
+/**
+ * Returns the entries for the latest backup and drill in each repository.
+ * @param {Backups} backups
+ */
 function backupFacts({ repositories, volumes, drills }) {
+  /**
+   * @param {string} term
+   * @param {Api.LatestBackup | Api.Drill} row
+   * @param {number} ms
+   * @param {string} status
+   */
   const entry = (term, { repository, failure }, ms, status) => [
     repositories.length > 1 ? `${term} (${repository})` : term,
     h('span.marked', { title: failure }, ms ? time(ms) : muted('None'), badge(status)),
@@ -237,6 +295,11 @@ function backupFacts({ repositories, volumes, drills }) {
   ];
 }
 
+/**
+ * @param {Api.VolumeDetail} volume
+ * @param {Api.VolumeProperties['properties']} settings
+ * @param {Backups} backups
+ */
 function properties(volume, settings, backups) {
   const { session, parent, policies } = volume;
   const hosts = volume.publication?.hosts ?? [];
@@ -244,6 +307,7 @@ function properties(volume, settings, backups) {
     session?.kind === 'guest'
       ? [nodeLink(session.node), muted(session.node_up ? ` for ${format.since(session.since_ms)}` : ' (node is down)')]
       : muted('Not attached');
+  /** @param {[string, string]} entry */
   const setting = ([key, label]) => {
     const { value, source } = settings[key];
     return source !== 'default' && value !== 'none' && [label, value, source !== 'local' && muted(` (${source})`)];
@@ -265,13 +329,20 @@ function properties(volume, settings, backups) {
   );
 }
 
+/**
+ * @param {Api.VolumeDetail} volume
+ * @param {Api.DriveSample[]} drives
+ */
 function replicas({ placement, faults }, drives) {
+  /** @param {string} id */
   const find = (id) => drives.find((drive) => drive.id === id);
+  /** @param {Api.DriveShare} share */
   const status = ({ drive }) => {
     const driveState = find(drive)?.state;
     if (driveState && !['up', 'draining'].includes(driveState)) return driveState;
     return faults.some((fault) => fault.drive === drive) ? 'stale' : 'in sync';
   };
+  /** @type {Column<Api.DriveShare>[]} */
   const columns = [
     { title: 'Node', cell: ({ node }) => nodeLink(node) },
     {
@@ -287,6 +358,7 @@ function replicas({ placement, faults }, drives) {
   return table(columns, placement.toSorted(format.byNode), (share) => share.drive);
 }
 
+/** @param {Api.Snapshot} snapshot */
 function snapshotRow(snapshot) {
   const { created_ms: created, policy, protect_until_ms: protectedUntil, labels } = snapshot;
   // The backup daemons' labels mean nothing to a reader, except for where the snapshot was backed up.

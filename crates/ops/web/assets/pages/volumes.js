@@ -20,7 +20,10 @@ import {
   volumeLink,
 } from '../widgets.js';
 
+/** @typedef {Column<Api.VolumeMatch> & { sort?: Api.VolumeOrder }} SortableColumn */
+
 const PAGE_SIZE = 50;
+/** @type {[Api.VolumeFilter, string][]} */
 const FILTERS = [
   [null, 'All'],
   ['attached', 'Attached'],
@@ -35,6 +38,7 @@ const AIMING_MS = 5000;
 let lastInputMs = 0;
 for (const type of ['pointermove', 'keydown']) addEventListener(type, () => (lastInputMs = Date.now()));
 
+/** @type {SortableColumn[]} */
 const COLUMNS = [
   {
     title: 'Name',
@@ -73,17 +77,23 @@ const COLUMNS = [
   },
 ];
 
+/** @param {PageContext} context */
 export function open({ parameters, reload }) {
   const search = parameters.get('search') ?? '';
+  /** @type {Fields<'GET', '/search/volumes'>} */
   const selection = {
     search,
-    filter: parameters.get('filter') || null,
-    sort: parameters.get('sort') || 'iops',
+    filter: /** @type {Api.VolumeFilter} */ (parameters.get('filter')) || null,
+    sort: /** @type {Api.VolumeOrder} */ (parameters.get('sort')) || 'iops',
     reverse: parameters.get('reverse') === 'true',
     offset: Number(parameters.get('offset')),
   };
-  let [shown, list] = [null, null];
+  /** @type {string} */
+  let shown = null;
+  /** @type {Api.VolumeMatches} */
+  let list = null;
 
+  /** @param {typeof selection} change */
   function select(change) {
     Object.assign(selection, { offset: 0 }, change);
     const chosen = Object.entries(selection).filter(([, value]) => value);
@@ -107,9 +117,11 @@ export function open({ parameters, reload }) {
       const positions = new Map(list.volumes.map(({ id }, index) => [id, index]));
       fresh.volumes.sort((a, b) => (positions.get(a.id) ?? PAGE_SIZE) - (positions.get(b.id) ?? PAGE_SIZE));
     }
-    [shown, list] = [target, fresh];
+    shown = target;
+    list = fresh;
   }
 
+  /** @param {SortableColumn} column */
   function sortable(column) {
     if (!column.sort) return column;
     const isActive = column.sort === selection.sort;
@@ -125,6 +137,11 @@ export function open({ parameters, reload }) {
   function pager() {
     const { offset } = selection;
     const end = Math.min(offset + PAGE_SIZE, list.total);
+    /**
+     * @param {string} label
+     * @param {number} to
+     * @param {boolean} disabled
+     */
     const button = (label, to, disabled) =>
       h('button', { disabled, onclick: () => select({ offset: Math.max(to, 0) }) }, label);
     if (list.total <= PAGE_SIZE && !offset) return h('footer', muted(format.count(list.total, 'volume')));

@@ -5,7 +5,9 @@ import { field, folded, optionalField, secretField, select, task, textArea, text
 import { h } from '../dom.js';
 import { action, actionColumn, badge, listCard } from '../widgets.js';
 
+/** @type {Record<Api.AlertKind, string>} */
 const KINDS = { email: 'E-mail', ntfy: 'ntfy', gotify: 'Gotify', webhook: 'Webhook (Slack and others)' };
+/** @type {Record<string, string>} */
 const URL_LABELS = { ntfy: 'URL of the topic', gotify: 'URL of the server', webhook: 'URL' };
 const SCHEMES = [
   ['smtp', 'STARTTLS (port 587)'],
@@ -13,9 +15,14 @@ const SCHEMES = [
   ['smtp+insecure', 'None (port 25)'],
 ];
 
+/** @param {string} name */
 const sendTest = (name) =>
   request('POST', '/alert-targets/{name}/test', { name }).then(() => `Sent a test message to ${name}`);
 
+/**
+ * @param {Values} values
+ * @param {Api.AlertTarget} old
+ */
 function mailFields(values, old) {
   const [scheme, server] = old?.kind === 'email' ? old.origin.split('://') : [];
   return [
@@ -30,7 +37,10 @@ function mailFields(values, old) {
   ];
 }
 
-/** Edits the target `old`, or adds one if that is undefined. */
+/**
+ * Edits the target `old`, or adds one if that is undefined.
+ * @type {Task<[old?: Api.AlertTarget]>}
+ */
 export const setAlertTarget = task(async (old) => {
   const { targets } = await get('/alert-targets');
   let savedName = old?.name;
@@ -57,7 +67,7 @@ export const setAlertTarget = task(async (old) => {
         throw { message: `target ${name} exists already`, remedy: 'choose another name' };
       await request('PUT', '/alert-targets/{name}', {
         name,
-        kind: values.kind,
+        kind: /** @type {Api.AlertKind} */ (values.kind),
         url: values.url ?? `${values.scheme}://${values.server.trim()}`,
         from: values.from,
         to: values.to
@@ -77,6 +87,7 @@ export const setAlertTarget = task(async (old) => {
   };
 });
 
+/** @type {Task<[Api.AlertTarget]>} */
 const test = task(({ name, origin }) => ({
   title: `Test target ${name}`,
   text: `The leader sends a message through ${origin}.`,
@@ -84,6 +95,7 @@ const test = task(({ name, origin }) => ({
   run: () => sendTest(name),
 }));
 
+/** @type {Task<[Api.AlertTarget]>} */
 const remove = task(({ name }) => ({
   title: `Remove target ${name}`,
   text: 'It gets no further alerts, and the cluster forgets its address and its password.',
@@ -92,6 +104,7 @@ const remove = task(({ name }) => ({
   run: () => request('DELETE', '/alert-targets/{name}', { name }).then(() => `Removed target ${name}`),
 }));
 
+/** @type {Column<Api.AlertTarget>[]} */
 const COLUMNS = [
   { title: 'Name', cell: ({ name, kind }) => [h('strong.name', name), h('small', kind)] },
   {
@@ -111,6 +124,7 @@ const COLUMNS = [
 ];
 
 export function open() {
+  /** @type {Api.AlertTarget[]} */
   let targets;
   return {
     load: async () => ({ targets } = await get('/alert-targets')),

@@ -6,11 +6,13 @@ import * as format from '../format.js';
 import { muted, searchBox, segments, table } from '../widgets.js';
 
 const PAGE_SIZE = 100;
+/** @type {[string, string][]} */
 const RESULTS = [
   ['', 'All'],
   ['denied', 'Denied'],
 ];
 
+/** @type {Column<Api.AuditRecord>[]} */
 const COLUMNS = [
   { title: 'Time', class: 'wide', cell: (record) => muted(format.timestamp(record.time_ms)) },
   {
@@ -30,10 +32,16 @@ const COLUMNS = [
   { title: 'Result', cell: ({ result }) => h('span', { class: result !== 'ok' && 'short' }, result) },
 ];
 
+/** @param {PageContext} context */
 export function open({ reload }) {
+  /** @type {Fields<'GET', '/audit'>} */
   const selection = { caller: '', object: '', result: '', limit: PAGE_SIZE };
-  let records, load;
+  /** @type {Api.AuditRecord[]} */
+  let records;
+  /** @type {() => Promise<void>} */
+  let load;
 
+  /** @param {typeof selection} change */
   function choose(change) {
     Object.assign(selection, { limit: PAGE_SIZE }, change);
     load = null;
@@ -42,7 +50,10 @@ export function open({ reload }) {
 
   const older = () => choose({ limit: selection.limit + PAGE_SIZE });
   return {
-    load: () => (load ??= onRevision(async () => ({ records } = await get('/audit', selection))))(),
+    load() {
+      load ??= onRevision(async () => ({ records } = await get('/audit', selection)));
+      return load();
+    },
     view: () =>
       h(
         'section.card',

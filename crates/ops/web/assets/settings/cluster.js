@@ -5,6 +5,9 @@ import { field, select, task, textInput } from '../dialog.js';
 import { h } from '../dom.js';
 import { actionColumn, adminAction, muted, table } from '../widgets.js';
 
+/** @typedef {Api.FormField & { value: string }} Setting */
+
+/** @type {Task<[Setting]>} */
 const edit = task(({ key, value, description, values, choices, default_value: initial }) => ({
   title: `Change ${key}`,
   text: description,
@@ -26,6 +29,7 @@ const edit = task(({ key, value, description, values, choices, default_value: in
   },
 }));
 
+/** @type {Column<Setting>[]} */
 const COLUMNS = [
   { title: 'Setting', class: 'fill', cell: ({ key, description }) => [h('strong', key), h('small', description)] },
   { title: 'Value', cell: ({ value }) => value },
@@ -34,6 +38,7 @@ const COLUMNS = [
 ];
 
 export function open() {
+  /** @type {Setting[]} */
   let rows;
   return {
     load: onRevision(async () => {

@@ -1,7 +1,7 @@
 // The keys of encrypted volumes and of backups.
 
 import { dryRun, getAll, now, onRevision, request } from '../api.js';
-import { download, task, textField } from '../dialog.js';
+import { download, fileText, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { exportMetadataKey, showRepositoryKey } from '../tasks/backups.js';
@@ -24,7 +24,7 @@ const importKeys = task(() => ({
   fields: textField('Exported file', 'file', { type: 'file' }),
   submit: 'Import',
   async run({ file }) {
-    const { keys, added } = await request('POST', '/keys/import', { text: await file.text() });
+    const { keys, added } = await request('POST', '/keys/import', { text: await fileText(file) });
     return `Added ${added} of ${format.count(keys, 'data key')}`;
   },
 }));
@@ -43,6 +43,7 @@ const rotateKeys = task(() => ({
   },
 }));
 
+/** @type {Task<[Api.DataKey]>} */
 const eraseKey = task(async ({ id }) => {
   await dryRun('DELETE', '/keys/{id}', { id });
   return {
@@ -54,6 +55,7 @@ const eraseKey = task(async ({ id }) => {
   };
 });
 
+/** @type {Column<Api.DataKey>[]} */
 const DATA_KEYS = [
   {
     title: 'Key',
@@ -65,6 +67,7 @@ const DATA_KEYS = [
   { title: 'Needed by', class: 'fill', cell: (key) => format.names(key.needed_by) || muted('No volume') },
   actionColumn((key) => !key.needed_by.length && action('Erase', () => eraseKey(key), 'small danger')),
 ];
+/** @type {Column<Api.MetadKeys>[]} */
 const METADS = [
   { title: 'Host', cell: ({ name }) => h('strong', name) },
   {
@@ -74,6 +77,7 @@ const METADS = [
       responded ? [keys.join(', ') || muted('None'), error && h('small.short', error)] : badge('down'),
   },
 ];
+/** @type {Column<Api.Repository>[]} */
 const REPOSITORIES = [
   { title: 'Repository', class: 'fill', cell: ({ name }) => h('strong', name) },
   actionColumn(({ name }) => action('Show key', () => showRepositoryKey(name), 'small')),
@@ -88,6 +92,7 @@ const howToStart = () =>
     ' checks the copies.',
   ]);
 
+/** @param {Api.Keys & Api.Repositories} data */
 function view({ keys, metads, repositories, metadata_key_exported: isExported }) {
   const controls = [
     keys.length > 0 && [action('Export', exportKeys), action('Rotate', rotateKeys)],
@@ -117,6 +122,7 @@ function view({ keys, metads, repositories, metadata_key_exported: isExported })
 }
 
 export function open() {
+  /** @type {Api.Keys & Api.Repositories} */
   let data;
   return { load: onRevision(async () => (data = await getAll('/keys', '/repositories'))), view: () => view(data) };
 }

@@ -1,7 +1,17 @@
 // Single sign-on and the dashboard's certificate.
 
 import { get, onRevision, request, state } from '../api.js';
-import { checkbox, copyable, folded, optionalField, secretField, task, textArea, textField } from '../dialog.js';
+import {
+  checkbox,
+  copyable,
+  fileText,
+  folded,
+  optionalField,
+  secretField,
+  task,
+  textArea,
+  textField,
+} from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { action, card, effects, facts, notice } from '../widgets.js';
@@ -17,6 +27,7 @@ function redirectUris() {
   return Array.from(new Set(origins.filter(Boolean)), (origin) => `${origin}/`).join('\n');
 }
 
+/** @type {Task<[Api.OidcProvider]>} */
 const setProvider = task((old) => ({
   title: 'Single sign-on',
   text: 'At your OpenID Connect provider, create a client for the authorization code flow with these redirect URIs:',
@@ -84,11 +95,12 @@ const installCertificate = task(() => ({
   ],
   submit: 'Install',
   async run({ chain, key }) {
-    await request('PUT', '/login/certificate', { chain_pem: await chain.text(), key_pem: await key.text() });
+    await request('PUT', '/login/certificate', { chain_pem: await fileText(chain), key_pem: await fileText(key) });
     return 'Installed the certificate';
   },
 }));
 
+/** @type {Task<[names: string[]]>} */
 const removeCertificate = task((names) => ({
   title: 'Remove the certificate',
   text: `The hosts serve the cluster's certificate again. Browsers and Prometheus may then refuse ${format.names(names)}.`,
@@ -97,6 +109,7 @@ const removeCertificate = task((names) => ({
   run: () => request('DELETE', '/login/certificate').then(() => 'Removed the certificate'),
 }));
 
+/** @param {Api.LoginSettings} settings */
 function view({ provider, certificate_names: names, certificate_expires_ms: expires }) {
   return [
     card(
@@ -128,6 +141,7 @@ function view({ provider, certificate_names: names, certificate_expires_ms: expi
 }
 
 export function open() {
+  /** @type {Api.LoginSettings} */
   let settings;
   return { load: onRevision(async () => (settings = await get('/login'))), view: () => view(settings) };
 }

@@ -7,6 +7,7 @@ import * as format from '../format.js';
 import { action, actionColumn, badge, effects, listCard, muted } from '../widgets.js';
 
 const DAY_MS = 86400000;
+/** @type {Record<string, string>} */
 const ROLES = {
   viewer: 'Viewer: changes nothing',
   operator: 'Operator: manages volumes, snapshots and backups',
@@ -37,8 +38,13 @@ async function roleFields(current = 'viewer') {
   ];
 }
 
+/** @param {Values} values */
 const roleOf = ({ role, project }) => (project ? `${role}:${project}` : role);
 
+/**
+ * @param {Fields<'POST', '/users/{name}/invite'>} fields
+ * @returns {Promise<Dialog>}
+ */
 async function invite(fields) {
   const invitation = await request('POST', '/users/{name}/invite', fields);
   const unreached = invitation.not_in_force.join(', ');
@@ -52,6 +58,7 @@ async function invite(fields) {
   };
 }
 
+/** @type {Task<[Api.User[]]>} */
 const addUser = task(async (users) => ({
   title: 'Add a user',
   text: 'You get a link with which the user chooses a password.',
@@ -64,8 +71,10 @@ const addUser = task(async (users) => ({
   },
 }));
 
+/** @param {Api.User} user */
 const hasPassword = ({ login }) => Boolean(login?.startsWith('password'));
 
+/** @type {Task<[Api.User]>} */
 const inviteAgain = task((user) => ({
   title: `Let ${user.name} choose a password`,
   text: hasPassword(user)
@@ -76,6 +85,7 @@ const inviteAgain = task((user) => ({
   run: () => invite({ name: user.name, reset: hasPassword(user) }),
 }));
 
+/** @type {Task<[Api.User]>} */
 const changeRole = task(async ({ name, role }) => ({
   title: `Change the role of ${name}`,
   text: 'Tokens of the user that exceed the new role are revoked.',
@@ -87,6 +97,7 @@ const changeRole = task(async ({ name, role }) => ({
     ),
 }));
 
+/** @type {Task<[Api.User]>} */
 const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate }) => ({
   title: `Delete user ${name}`,
   fields: effects(
@@ -101,6 +112,7 @@ const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate })
   run: () => request('DELETE', '/users/{name}', { name }).then(() => `Deleted user ${name}`),
 }));
 
+/** @type {Task<[Api.User[]]>} */
 const createToken = task(async (users) => ({
   title: 'Create a token',
   text: 'A token lets a program use the HTTP API and the metrics.',
@@ -121,11 +133,12 @@ const createToken = task(async (users) => ({
     const token = `blockd-api-${randomHex(16)}`;
     const hash = hex(await crypto.subtle.digest('SHA-256', new TextEncoder().encode(token)));
     const { name, user, days } = values;
-    await request('POST', '/tokens', { name, user, hash, role: roleOf(values), ttl_ms: days * DAY_MS || null });
+    await request('POST', '/tokens', { name, user, hash, role: roleOf(values), ttl_ms: Number(days) * DAY_MS || null });
     return { title: `Token ${name}`, text: 'Store it now. It is not shown again.', fields: copyable(token) };
   },
 }));
 
+/** @type {Task<[Api.ApiToken]>} */
 const revokeToken = task(({ name }) => ({
   title: `Revoke token ${name}`,
   text: 'Programs that use it lose their access, and the sessions that were opened with it end.',
@@ -134,9 +147,12 @@ const revokeToken = task(({ name }) => ({
   run: () => request('DELETE', '/tokens/{name}', { name }).then(() => `Revoked token ${name}`),
 }));
 
+/** @param {number} ms */
 const expiry = (ms) => (ms < now() ? badge('expired') : `Until ${format.timestamp(ms).slice(0, 10)}`);
+/** @type {Column<Api.User | Api.ApiToken>} */
 const IDENTITY = { title: 'Name', class: 'fill', cell: ({ name, role }) => [h('strong.name', name), h('small', role)] };
 
+/** @param {Api.User} user */
 function userActions(user) {
   // Each of these actions would lock the administrator out.
   if (state.login.method !== 'token' && user.name === state.login.name) return muted('You');
@@ -148,12 +164,14 @@ function userActions(user) {
   ];
 }
 
+/** @type {Column<Api.User>[]} */
 const USERS = [
   IDENTITY,
   { title: 'Login', cell: ({ login }) => LOGINS[login] ?? muted('None') },
   { title: 'Certificate', class: 'wide', cell: ({ expires_ms: ms }) => (ms ? expiry(ms) : muted('None')) },
   actionColumn(userActions),
 ];
+/** @type {Column<Api.ApiToken>[]} */
 const TOKENS = [
   IDENTITY,
   { title: 'User', class: 'wide', cell: ({ user }) => user ?? muted('None') },
@@ -162,7 +180,10 @@ const TOKENS = [
 ];
 
 export function open() {
-  let users, tokens;
+  /** @type {Api.User[]} */
+  let users;
+  /** @type {Api.ApiToken[]} */
+  let tokens;
   return {
     load: onRevision(async () => ({ users, tokens } = await getAll('/users', '/tokens'))),
     view: () => [

@@ -22,10 +22,15 @@ import { volumeNameField } from './volumes.js';
 
 const MEGABYTE = 1e6;
 
+/** @param {string} url */
 const isS3 = (url) => url?.trim().startsWith('s3://');
 const storedBox = () => checkbox('I have stored the key outside this cluster', 'stored', { required: true });
 
-/** `old` is the repository that is being edited, if any. */
+/**
+ * `old` is the repository that is being edited, if any.
+ * @param {Values} values
+ * @param {Api.Repository} [old]
+ */
 function locationFields(values, old) {
   const keeps = old && 'Leave it empty to keep the stored one.';
   const limit = {
@@ -54,10 +59,18 @@ function locationFields(values, old) {
   ];
 }
 
+/**
+ * @param {Values} values
+ * @returns {Api.S3Credentials}
+ */
 const credentialsOf = ({ access, secret }) =>
   access ? { access_key_id: access.trim(), secret_access_key: secret } : null;
 
-/** Reports a success, unless some nodes cannot use the repository. */
+/**
+ * Reports a success, unless some nodes cannot use the repository.
+ * @param {string} name
+ * @param {string} success
+ */
 async function checkNodes(name, success) {
   const { repositories } = await get('/repositories');
   const failures = repositories.find((other) => other.name === name)?.node_failures ?? [];
@@ -99,7 +112,7 @@ export const addRepository = task(() => {
         ca_pem: values.ca || null,
         allow_http: Boolean(values.insecure),
         credentials: credentialsOf(values),
-        bwlimit: Math.round(values.limit * MEGABYTE) || null,
+        bwlimit: Math.round(Number(values.limit) * MEGABYTE) || null,
       });
       await finish(accepted, show);
       return checkNodes(values.name, `Added repository ${values.name}`);
@@ -107,9 +120,14 @@ export const addRepository = task(() => {
   };
 });
 
+/** @type {Task<[name: string]>} */
 export const editRepository = task(async (name) => {
   const old = (await get('/repositories')).repositories.find((other) => other.name === name);
   if (!old) throw { message: `repository ${name} does not exist` };
+  /**
+   * @param {string} value
+   * @param {string} before
+   */
   const changed = (value, before) => (value === (before ?? '') ? null : (value ?? null));
   return {
     title: `Edit repository ${name}`,
@@ -126,7 +144,7 @@ export const editRepository = task(async (name) => {
         ca_pem: values.ca || null,
         allow_http: endpoint === null ? null : Boolean(values.insecure),
         credentials: credentialsOf(values),
-        bwlimit: Math.round(values.limit * MEGABYTE),
+        bwlimit: Math.round(Number(values.limit) * MEGABYTE),
       });
       await finish(accepted, show);
       return `Changed repository ${name}`;
@@ -134,6 +152,7 @@ export const editRepository = task(async (name) => {
   };
 });
 
+/** @type {Task<[name: string]>} */
 export const testRepository = task((name) => ({
   title: `Test repository ${name}`,
   text: 'A node opens the repository and lists its backups.',
@@ -147,6 +166,7 @@ export const testRepository = task((name) => ({
   },
 }));
 
+/** @type {Task<[Api.Repository]>} */
 export const removeRepository = task(async ({ name, url, backups, volumes }) => {
   await dryRun('DELETE', '/repositories/{name}', { name });
   const { key } = await request('POST', '/repository-access', { repository: name });
@@ -160,6 +180,7 @@ export const removeRepository = task(async ({ name, url, backups, volumes }) => 
   };
 });
 
+/** @type {Task<[name: string]>} */
 export const showRepositoryKey = task(async (name) => ({
   title: `The key of repository ${name}`,
   text: 'It decrypts all backups of volumes in the repository. Store it outside the cluster.',
@@ -174,7 +195,10 @@ export const exportMetadataKey = task(async () => ({
   run: () => request('POST', '/metadata-key/confirm').then(() => 'Exported the metadata key'),
 }));
 
-/** Returns the field `repository`. A project's members may not list the repositories, so they type the name. */
+/**
+ * Returns the field `repository`. A project's members may not list the repositories, so they type the name.
+ * @param {string} [selected]
+ */
 export async function repositoryField(selected) {
   if (ownProject())
     return optionalField('Repository', 'repository', selected, 'Needed only if the cluster has several.');
@@ -183,7 +207,10 @@ export async function repositoryField(selected) {
   return field('Repository', select('repository', byName(repositories), selected));
 }
 
-/** Backs up a volume, or the metadata if `volume` is empty. */
+/**
+ * Backs up a volume, or the metadata if `volume` is empty.
+ * @type {Task<[{ volume: string, repository?: string }]>}
+ */
 export const backUp = task(async ({ volume, repository: proposed }) => ({
   title: `Back up ${volume || 'the metadata'}`,
   text: volume && 'The backup is crash-consistent, and is kept until you delete it.',
@@ -199,7 +226,10 @@ export const backUp = task(async ({ volume, repository: proposed }) => ({
   },
 }));
 
-/** Takes a row of `/backups` or `/backup-coverage`. */
+/**
+ * Takes a row of `/backups` or `/backup-coverage`.
+ * @type {Task<[Api.VolumeCoverage | (Api.LatestBackup & { state?: undefined })]>}
+ */
 export const restoreBackup = task(async ({ repository, volume, backup: newest, state }) => {
   // Several volumes may have had the name. The lineage tells their backups apart.
   const { backups } = await get('/backups/{repository}/{name}', { repository, name: volume });
@@ -223,6 +253,7 @@ export const restoreBackup = task(async ({ repository, volume, backup: newest, s
   };
 });
 
+/** @type {Task<[name: string]>} */
 export const releaseFromBackups = task((name) => ({
   title: `Leave ${name} unprotected`,
   text: 'The cluster stops warning that no schedule selects this volume any more. Its backups are kept.',

@@ -6,9 +6,15 @@ import * as format from '../format.js';
 import { effects } from '../widgets.js';
 import { jobDialog } from './jobs.js';
 
+/** @typedef {'project' | 'class'} Kind */
+/** @typedef {Awaited<ReturnType<typeof propertyForm>>} PropertyForm */
+
 /** The properties that a form shows at once, together with those that are set. */
 const COMMON = ['quota', 'class', 'copies', 'iops', 'throughput', 'rewind'];
-/** The ways in which a change of a property can cost data. */
+/**
+ * The ways in which a change of a property can cost data.
+ * @type {Record<string, string>}
+ */
 const RISKS = {
   copies: 'With fewer copies, replicas are deleted.',
   min_in_sync: 'With a lower minimum, fewer drives hold each new write.',
@@ -16,17 +22,25 @@ const RISKS = {
   rewind: 'With a shorter history, the older minutes are deleted.',
   class: 'The limits and the length of the rewind history follow the class.',
 };
-const ROUTES = { project: '/projects', class: '/classes', pool: '/pools', volume: '/volumes' };
+const ROUTES = /** @type {const} */ ({ project: '/projects', class: '/classes', pool: '/pools', volume: '/volumes' });
 
-/** The part of a form that edits the properties `own`. `inherited` describes the value of a property that is not set. */
+/**
+ * The part of a form that edits the properties `own`. `inherited` describes the value of a property that is not set.
+ * @param {Kind | 'volume'} owner
+ * @param {Record<string, string>} own
+ * @param {(property: Api.PropertyField) => string} inherited
+ */
 async function propertyForm(owner, own, inherited) {
   const { properties, classes, pools, policies } = await getAll('/forms', '/classes', '/pools', '/policies');
+  /** @type {Record<string, { name: string }[]>} */
   const objects = { class: classes, pool: pools, snapshot_policy: policies };
   const editable = properties.filter(
     ({ owners, instead }) => owners.includes(owner) && !(owner === 'volume' && instead),
   );
+  /** @param {Api.PropertyField} property */
   const isShown = ({ key }) => COMMON.includes(key) || key in own;
 
+  /** @param {Api.PropertyField} property */
   function input(property) {
     const { key, description, values } = property;
     const label = key === 'iops' ? 'IOPS' : format.sentence(key.replaceAll('_', ' '));
@@ -46,6 +60,7 @@ async function propertyForm(owner, own, inherited) {
     return field(label, select(key, options, own[key] ?? ''), description);
   }
 
+  /** @param {Values} values */
   const changed = (values) =>
     editable.map(({ key }) => key).filter((key) => key in values && values[key].trim() !== (own[key] ?? ''));
   return {
@@ -54,7 +69,12 @@ async function propertyForm(owner, own, inherited) {
       folded('More properties', editable.filter((one) => !isShown(one)).map(input)),
     ],
     changed,
+    /** @param {Values} values */
     changes: (values) => Object.fromEntries(changed(values).map((key) => [key, values[key].trim() || 'inherit'])),
+    /**
+     * @param {Values} values
+     * @param {Record<string, string>} risks
+     */
     summary: (values, risks) =>
       effects(
         ...changed(values).map(
@@ -64,6 +84,10 @@ async function propertyForm(owner, own, inherited) {
   };
 }
 
+/**
+ * @param {{ kind: Kind | 'volume', name: string, form: PropertyForm, risks: Record<string, string>, text: string }} edit
+ * @returns {Dialog}
+ */
 function editDialog({ kind, name, form, risks, text }) {
   return {
     title: `Edit ${kind} ${name}`,
@@ -79,10 +103,12 @@ function editDialog({ kind, name, form, risks, text }) {
   };
 }
 
+/** @type {Task<[name: string]>} */
 export const editVolume = task(async (name) => {
   const { properties } = await get('/volumes/{name}/properties', { name });
   const local = Object.entries(properties).filter(([, { source }]) => source === 'local');
   const own = Object.fromEntries(local.map(([key, { value }]) => [key, value]));
+  /** @param {Api.PropertyField} property */
   const inherited = ({ key }) =>
     key in own ? 'inherited' : properties[key === 'expires_after' ? 'expires' : key]?.value;
   const form = await propertyForm('volume', own, inherited);
@@ -90,9 +116,13 @@ export const editVolume = task(async (name) => {
   return editDialog({ kind: 'volume', name, form, risks: RISKS, text });
 });
 
+/** @param {Api.PropertyField} property */
 const defaultOf = (property) => property.default_value;
 
-/** `kind` is `project` or `class`. */
+/**
+ * `kind` is `project` or `class`.
+ * @type {Task<[Kind]>}
+ */
 export const createDefinition = task(async (kind) => {
   const form = await propertyForm(kind, {}, defaultOf);
   return {
@@ -110,6 +140,7 @@ export const createDefinition = task(async (kind) => {
   };
 });
 
+/** @type {Task<[Kind, Api.Definition]>} */
 export const editDefinition = task(async (kind, { name, properties, volumes }) =>
   editDialog({
     kind,
@@ -120,7 +151,10 @@ export const editDefinition = task(async (kind, { name, properties, volumes }) =
   }),
 );
 
-/** `kind` is `project`, `class` or `pool`. */
+/**
+ * `kind` is `project`, `class` or `pool`.
+ * @type {Task<[kind: Kind | 'pool', name: string]>}
+ */
 export const deleteDefinition = task(async (kind, name) => {
   await dryRun('DELETE', `${ROUTES[kind]}/{name}`, { name });
   return {
@@ -135,9 +169,13 @@ export const deleteDefinition = task(async (kind, name) => {
   };
 });
 
-/** Moves drives into the pool `name`, or into a new pool if that is undefined. */
+/**
+ * Moves drives into the pool `name`, or into a new pool if that is undefined.
+ * @type {Task<[name?: string]>}
+ */
 export const assignDrives = task(async (name) => {
   const drives = (await get('/drives')).drives.filter(({ pool }) => pool !== name).sort(format.byNode);
+  /** @param {Api.Drive} drive */
   const choice = (drive) =>
     checkbox(
       `${drive.path} on ${drive.node}`,
@@ -182,6 +220,7 @@ export const assignDrives = task(async (name) => {
   };
 });
 
+/** @type {Task<[Api.VolumeDetail]>} */
 export const moveVolume = task(async ({ name, pool: placement }) => ({
   title: `Move ${name}`,
   text: 'A job moves the replicas that are not in the pool. The guest keeps running.',

@@ -10,20 +10,35 @@ import { repositoryField } from './backups.js';
 import { chosenMinute, hasMinute, minuteOf, timeline } from './rewind.js';
 import { snapshotName, snapshotNameField } from './volumes.js';
 
+/**
+ * @typedef {Pick<Dialog, 'text' | 'submit' | 'confirm'> & {
+ *   fields: (values: Values) => Content,
+ *   run: (values: Values, latest: Guest) => Promise<string>,
+ * }} GuestDialog
+ */
+
+/** @type {Record<string, string>} */
 const NO_REWIND = {
   hibernated: 'it is hibernated, and its saved memory would not match the disks. Resume it and shut it down first',
   template: 'it is a template, whose disks never change',
 };
 
+/** @param {{ name: string }[]} disks */
 const namesOf = (disks) => disks.map(({ name }) => name);
+/** @param {Api.VolumeSummary[]} disks */
 const idsOf = (disks) => String(disks.map(({ id, name }) => `${id} ${name}`).sort());
 
-/** Returns the guests in the order of their IDs. Two Proxmox VE clusters can use the same ID. */
+/**
+ * Returns the guests in the order of their IDs. Two Proxmox VE clusters can use the same ID.
+ * @param {Api.VolumeSummary[]} volumes
+ * @returns {Guest[]}
+ */
 export function groupByGuest(volumes) {
   const members = volumes.filter(({ labels }) => labels['pve.owner'] && labels['pve.guest']);
   const groups = Map.groupBy(members, ({ labels }) => `${labels['pve.guest']} ${labels['pve.owner']}`);
   const guests = Array.from(groups, ([key, disks]) => {
     // A new disk does not have all labels yet.
+    /** @param {string} name */
     const label = (name) => disks.map(({ labels }) => labels[`pve.${name}`]).find(Boolean);
     const [id, owner, name, state, elsewhere] = ['guest', 'owner', 'name', 'state', 'elsewhere'].map(label);
     return { key, id, owner, state, elsewhere, disks, title: name ? `${id} (${name})` : id };
@@ -31,16 +46,21 @@ export function groupByGuest(volumes) {
   return guests.sort((a, b) => a.key.localeCompare(b.key, 'en', { numeric: true }));
 }
 
-/** Asks the leader for the guest's present disks, because the page shows a cached list. */
+/**
+ * Asks the leader for the guest's present disks, because the page shows a cached list.
+ * @param {Guest} guest
+ */
 async function fetchGuest({ key, id, owner }) {
   const { volumes } = await get('/volumes');
   const guest = groupByGuest(volumes).find((other) => other.key === key);
   if (!guest) throw { message: 'the guest no longer has disks in blockd' };
+  /** @param {Api.VolumeSummary} volume */
   const isUnused = ({ name, labels }) =>
     !labels['pve.guest'] && (labels['pve.owner'] ?? owner) === owner && /\bvm-(\d+)-disk-\d+$/.exec(name)?.[1] === id;
   return { ...guest, unused: volumes.filter(isUnused) };
 }
 
+/** @param {Guest} guest */
 function warnings({ elsewhere, unused }) {
   return [
     elsewhere &&
@@ -58,7 +78,12 @@ function warnings({ elsewhere, unused }) {
   ];
 }
 
-/** Opens the dialog that `describe` returns for the guest's present state. Its `run` receives the state at that time. */
+/**
+ * Opens the dialog that `describe` returns for the guest's present state. Its `run` receives the state at that time.
+ * @param {string} verb
+ * @param {Guest} listed
+ * @param {(guest: Guest) => GuestDialog | Promise<GuestDialog>} describe
+ */
 async function openGuestDialog(verb, listed, describe) {
   try {
     const guest = await fetchGuest(listed);
@@ -81,6 +106,7 @@ async function openGuestDialog(verb, listed, describe) {
   }
 }
 
+/** @param {Guest} listed */
 export function snapshotGuest(listed) {
   const nameField = snapshotNameField(listed.disks[0]);
   openGuestDialog('Snapshot', listed, ({ title, disks }) => ({
@@ -95,6 +121,7 @@ export function snapshotGuest(listed) {
   }));
 }
 
+/** @param {Guest} listed */
 export function backUpGuest(listed) {
   openGuestDialog('Back up', listed, async ({ title, disks }) => {
     const choice = await repositoryField();
@@ -110,8 +137,10 @@ export function backUpGuest(listed) {
   });
 }
 
+/** @param {Api.VolumeDetail} disk */
 const rangesOf = ({ rewind }) => rewind?.ranges ?? [];
 
+/** @param {Api.VolumeDetail} disk */
 function leaveOutField(disk) {
   const ranges = rangesOf(disk);
   const gaps = ranges.length > 1 ? `, with ${format.count(ranges.length - 1, 'gap')}` : '';
@@ -127,10 +156,16 @@ function leaveOutField(disk) {
   );
 }
 
+/** @param {Guest} guest */
 function checkState({ state }) {
   if (Object.hasOwn(NO_REWIND, state)) throw { message: NO_REWIND[state] };
 }
 
+/**
+ * @param {Guest} guest
+ * @param {Api.VolumeDetail[]} disks
+ * @param {Values} values
+ */
 async function rewind(guest, disks, values) {
   checkState(guest);
   // metad checks only the disks that it rewinds.
@@ -149,6 +184,7 @@ async function rewind(guest, disks, values) {
   return `Rewound ${format.count(chosen.length, 'disk')} of guest ${guest.title} to ${minuteOf(ms)}Z`;
 }
 
+/** @param {Guest} listed */
 export function rewindGuest(listed) {
   openGuestDialog('Rewind', listed, async (guest) => {
     checkState(guest);

@@ -7,6 +7,8 @@ import * as format from '../format.js';
 import { effects, notice } from '../widgets.js';
 import { jobDialog } from './jobs.js';
 
+/** @typedef {Api.HostDevice & { node: string, label: string }} Device */
+
 export const addHost = task(async () => {
   const hosts = () => getAll('/nodes', '/metads');
   const before = await hosts();
@@ -28,23 +30,31 @@ export const addHost = task(async () => {
   };
 });
 
-/** A failed disk can look empty, and may have a new path. Its old path may in turn belong to the new disk. */
+/**
+ * A failed disk can look empty, and may have a new path. Its old path may in turn belong to the new disk.
+ * @param {Api.Drive} drive
+ * @param {Device} device
+ */
 const isDiskOf = (drive, device) => Boolean(device.serial) && device.serial === drive?.hardware?.serial;
 
 /**
  * Returns the unused devices of some nodes, and the content that explains why there are no others. The disk of the
  * drive `replaced` does not count as unused.
+ * @param {string[]} names
+ * @param {Api.Drive} [replaced]
  */
 async function findDevices(names, replaced) {
+  /** @type {Content[]} */
   const problems = [];
+  /** @param {string} node */
   const list = (node) =>
     get('/nodes/{node}/devices', { node }).then(
       ({ devices }) => devices.map((device) => ({ ...device, node, label: `${device.path} on ${node}` })),
-      (error) => {
+      (/** @type {Failure} */ error) => {
         problems.push(
           notice('warn', `Cannot list the devices of ${node}`, format.sentence(error.message), error.remedy),
         );
-        return [];
+        return /** @type {Device[]} */ ([]);
       },
     );
   const devices = (await Promise.all(names.map(list))).flat();
@@ -60,16 +70,22 @@ async function findDevices(names, replaced) {
   return { unused, notes };
 }
 
+/** @param {Device} device */
 const deviceHint = (device) => [format.bytes(device.size_bytes), format.hardware(device)].filter(Boolean).join(', ');
+/** @param {Api.Drive} drive */
 const driveText = (drive) =>
   `${drive.path} on ${drive.node} (${format.hardware(drive.hardware) || format.bytes(drive.capacity_bytes)})`;
 
-/** Offers the devices of one node, or of all nodes if `node` is empty. */
+/**
+ * Offers the devices of one node, or of all nodes if `node` is empty.
+ * @type {Task<[node?: string]>}
+ */
 export const addDrives = task(async (node) => {
   const { nodes, pools } = await getAll('/nodes', '/pools');
   const { unused, notes } = await findDevices(node ? [node] : nodes.filter(({ up }) => up).map(({ name }) => name));
   if (!unused.length) return { title: 'Add drives', fields: notes };
   const added = new Set();
+  /** @param {Device} device */
   const choice = (device) =>
     checkbox(
       device.label,
@@ -107,11 +123,16 @@ export const addDrives = task(async (node) => {
   };
 });
 
+/** @type {Task<[id: string]>} */
 export const replaceDrive = task(async (id) => {
   const drive = await get('/drives/{drive}', { drive: id });
   const { unused, notes } = await findDevices([drive.node], drive);
   const dialog = { title: `Replace drive ${id}`, text: `The old drive is ${driveText(drive)}.`, fields: notes };
   if (!unused.length) return dialog;
+  /**
+   * @param {Device} device
+   * @param {number} value
+   */
   const choice = (device, value) =>
     checkbox(device.label, 'device', { type: 'radio', required: true, value }, deviceHint(device));
   return {
@@ -133,6 +154,7 @@ export const replaceDrive = task(async (id) => {
   };
 });
 
+/** @type {Task<[id: string]>} */
 export const growDrive = task(async (id) => {
   const drive = await get('/drives/{drive}', { drive: id });
   return {
@@ -149,7 +171,11 @@ export const growDrive = task(async (id) => {
   };
 });
 
-/** `kind` is `node` or `drive`, and `id` is the node's name or the drive's id. */
+/**
+ * `kind` is `node` or `drive`, and `id` is the node's name or the drive's id.
+ * @param {'node' | 'drive'} kind
+ * @param {string} id
+ */
 const drainDialog = (kind, id) => ({
   title: `Drain ${kind} ${id}`,
   text: `A background job moves all replicas off the ${kind}, which receives no new ones. The volumes stay available.`,
@@ -163,6 +189,7 @@ const drainDialog = (kind, id) => ({
 
 export const drain = task(drainDialog);
 
+/** @type {Task<[kind: 'node' | 'drive', id: string]>} */
 export const undrain = task((kind, id) => ({
   title: `Return ${kind} ${id} to service`,
   text: `A running drain stops, and the ${kind} accepts replicas again.`,
@@ -174,6 +201,11 @@ export const undrain = task((kind, id) => ({
   },
 }));
 
+/**
+ * @param {'node' | 'drive'} kind
+ * @param {string} id
+ * @param {number} replicas
+ */
 const drainFirst = (kind, id, replicas) => ({
   ...drainDialog(kind, id),
   fields: notice(
@@ -183,6 +215,7 @@ const drainFirst = (kind, id, replicas) => ({
   ),
 });
 
+/** @type {Task<[id: string]>} */
 export const removeDrive = task(async (id) => {
   const drive = await get('/drives/{drive}', { drive: id });
   if (drive.replicas > 0) return drainFirst('drive', id, drive.replicas);
@@ -201,10 +234,14 @@ export const removeDrive = task(async (id) => {
   };
 });
 
-/** Removes a host's node and its metad. A witness has no node, and neither has a host whose removal was interrupted. */
+/**
+ * Removes a host's node and its metad. A witness has no node, and neither has a host whose removal was interrupted.
+ * @type {Task<[name: string]>}
+ */
 export const removeHost = task(async (name) => {
   const { nodes, metads } = await getAll('/nodes', '/metads');
-  const [node, metad] = [nodes, metads].map((all) => all.find((one) => one.name === name));
+  const node = nodes.find((one) => one.name === name);
+  const metad = metads.find((one) => one.name === name);
   if (node?.replicas > 0) return drainFirst('node', name, node.replicas);
   if (node?.up) throw { message: `node ${name} is still running`, remedy: 'switch its host off, and then remove it' };
   if (node) await dryRun('DELETE', '/nodes/{node}', { node: name });
@@ -232,6 +269,7 @@ export const removeHost = task(async (name) => {
   };
 });
 
+/** @type {Task<[node: string]>} */
 export const startMaintenance = task(async (node) => {
   const check = await get('/nodes/{node}/ok-to-stop', { node });
   return {
@@ -255,6 +293,7 @@ export const startMaintenance = task(async (node) => {
   };
 });
 
+/** @type {Task<[node: string]>} */
 export const endMaintenance = task((node) => ({
   title: `End the maintenance of ${node}`,
   text: 'If the node stays down, its replicas are rebuilt on other nodes.',
@@ -270,6 +309,7 @@ export const balance = task(() => ({
   run: () => request('POST', '/balance').then(jobDialog),
 }));
 
+/** @type {Task<[node: string]>} */
 export const reboot = task(async (node) => ({
   title: `Reboot ${node}`,
   text: node === state.overview.host && 'This host serves the page, so you must log in again afterwards.',

@@ -6,17 +6,25 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, bar, effects, failure } from '../widgets.js';
 
+/** @param {Api.Job} job */
 export const isRunning = (job) => ['queued', 'running'].includes(job.state);
+/** @param {Api.Job} job */
 export const jobName = ({ kind }) => format.sentence((kind ?? 'job').replace('-', ' '));
 export const pause = () => new Promise((resolve) => setTimeout(resolve, 1000));
 
+/**
+ * @param {Api.Job} job
+ * @returns {Failure}
+ */
 function errorOf({ job, state, reason, failure: detail }) {
   if (!detail) return { message: `job ${job} has ended: ${reason || state}` };
   return { message: detail.message, cause: detail.cause, remedy: detail.fix, code: `E${detail.code}` };
 }
 
+/** @param {Api.Job} job */
 function describe(job) {
-  const report = job.result?.report ?? [];
+  // The schema does not describe the form of a result. That of a procedure has a report.
+  const report = /** @type {{ report?: string[] }} */ (job.result)?.report ?? [];
   return [
     h('p', badge(job.state), ' ', !report.includes(job.message) && format.sentence(job.message)),
     isRunning(job) && job.total_bytes > 0 && bar(job.done_bytes / job.total_bytes),
@@ -25,8 +33,13 @@ function describe(job) {
   ];
 }
 
-/** Describes a dialog that shows a job's progress and its report. */
+/**
+ * Describes a dialog that shows a job's progress and its report.
+ * @param {Api.Job} job
+ * @returns {Dialog}
+ */
 export function jobDialog(job) {
+  /** @type {Api.Job} */
   let latest;
   return {
     title: `${jobName(job)}: ${job.target}`,
@@ -40,23 +53,30 @@ export function jobDialog(job) {
 
 export const showJob = task(jobDialog);
 
-/** Waits for the jobs of an `Accepted` response, and rejects unless all succeed. */
+/**
+ * Waits for the jobs of an `Accepted` response, and rejects unless all succeed.
+ * @param {Api.Accepted} accepted
+ * @param {(progress: Content) => void} show
+ */
 export async function finish({ jobs }, show) {
   for (const id of jobs) {
-    let job;
-    while (isRunning((job = await get('/jobs/{job}', { job: id })))) {
+    let job = await get('/jobs/{job}', { job: id });
+    while (isRunning(job)) {
       show(describe(job));
       await pause();
+      job = await get('/jobs/{job}', { job: id });
     }
     if (job.state !== 'done') throw errorOf(job);
   }
 }
 
+/** @type {Partial<Record<Api.JobKind, string>>} */
 const AFTER_CANCELLING = {
   restore: 'The incomplete volume is erased.',
   replace: 'The cluster keeps both drives.',
 };
 
+/** @type {Task<[Api.Job]>} */
 export const cancelJob = task(({ job, kind, target }) => ({
   title: `Cancel job ${job}`,
   text: `The ${kind} of ${target} stops. ${AFTER_CANCELLING[kind] ?? 'The work that is done is not reversed.'}`,

@@ -9,26 +9,48 @@ import { showVolume, volumeNameField } from './volumes.js';
 
 const MINUTE_MS = 60000;
 
-/** Minutes are named in UTC, because daylight saving time makes some local ones ambiguous. */
+/**
+ * Minutes are named in UTC, because daylight saving time makes some local ones ambiguous.
+ * @param {number} ms
+ */
 export const minuteOf = (ms) => new Date(ms).toISOString().slice(0, 16);
+/**
+ * @param {Api.MinuteRange[]} ranges
+ * @param {number} ms
+ */
 export const hasMinute = (ranges, ms) => ranges.some((range) => range.first_ms <= ms && ms <= range.last_ms);
-/** Returns the position of a form's `timeline`, in Unix milliseconds. */
-export const chosenMinute = (values) => values.minute * MINUTE_MS;
+/**
+ * Returns the position of a form's `timeline`, in Unix milliseconds.
+ * @param {Values} values
+ */
+export const chosenMinute = (values) => Number(values.minute) * MINUTE_MS;
 
-/** A slider over `ranges`, which must not be empty. The bar above it shows the gaps. */
+/**
+ * A slider over `ranges`, which must not be empty. The bar above it shows the gaps.
+ * @param {Api.MinuteRange[]} ranges
+ * @param {Values} values
+ */
 export function timeline(ranges, values) {
   const first = Math.min(...ranges.map((range) => range.first_ms));
   const last = Math.max(...ranges.map((range) => range.last_ms));
   const ms = chosenMinute(values) || last;
+  /** @param {number} time */
   const local = (time) => format.timestamp(time).slice(0, 16);
+  /** @param {number} length */
   const share = (length) => `${(100 * length) / (last - first + MINUTE_MS)}%`;
+  /** @param {Api.MinuteRange} range */
   const segment = ({ first_ms: from, last_ms: to }) =>
     h('span', { style: { left: share(from - first), width: share(to - from + MINUTE_MS) } });
   // A day has more minutes than the slider has pixels.
+  /**
+   * @param {string} label
+   * @param {number} minutes
+   */
   const step = (label, minutes) => {
+    /** @param {EventOn<HTMLButtonElement>} event */
     const onclick = ({ target }) => {
-      const slider = target.form.elements.minute;
-      slider.value = Number(slider.value) + minutes;
+      const slider = /** @type {HTMLInputElement} */ (target.form.elements.namedItem('minute'));
+      slider.value = String(Number(slider.value) + minutes);
       slider.dispatchEvent(new Event('input', { bubbles: true }));
     };
     return h('button.small', { type: 'button', onclick }, label);
@@ -46,6 +68,10 @@ export function timeline(ranges, values) {
   );
 }
 
+/**
+ * @param {Api.VolumeDetail} volume
+ * @returns {Dialog}
+ */
 function historyDialog({ name, rewind }) {
   const title = `Rewind ${name}`;
   if (rewind?.window_ms)
@@ -72,6 +98,7 @@ function historyDialog({ name, rewind }) {
   };
 }
 
+/** @type {Task<[Api.VolumeDetail]>} */
 export const rewindVolume = task((volume) => {
   const { name, rewind, labels } = volume;
   if (!rewind?.ranges.length) return historyDialog(volume);
@@ -82,7 +109,9 @@ export const rewindVolume = task((volume) => {
     !guest && rewind.members.length > 1 && ['group', `Rewind all ${rewind.members.length} volumes of its group`],
     !guest && ['alone', 'Rewind this volume'],
   ].filter(Boolean);
+  /** @param {Values} values */
   const namesOf = ({ mode }) => (mode === 'group' ? rewind.members : [name]);
+  /** @param {Values} values */
   const isClone = ({ mode = 'clone' }) => mode === 'clone';
   return {
     title: `Rewind ${name}`,

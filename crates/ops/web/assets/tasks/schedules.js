@@ -7,15 +7,19 @@ import * as format from '../format.js';
 import { notice } from '../widgets.js';
 import { repositoryField } from './backups.js';
 
-const PERIODS = {
-  last: 'Latest',
-  hourly: 'Hourly',
-  daily: 'Daily',
-  weekly: 'Weekly',
-  monthly: 'Monthly',
-  yearly: 'Yearly',
-};
-/** The last three fields of the cron expression for each frequency that has a time of day. */
+/** @type {[keyof Api.Retention, string][]} */
+const PERIODS = [
+  ['last', 'Latest'],
+  ['hourly', 'Hourly'],
+  ['daily', 'Daily'],
+  ['weekly', 'Weekly'],
+  ['monthly', 'Monthly'],
+  ['yearly', 'Yearly'],
+];
+/**
+ * The last three fields of the cron expression for each frequency that has a time of day.
+ * @type {Record<string, string>}
+ */
 const DAYS = { daily: '* * *', weekly: '* * 0', monthly: '1 * *' };
 const FREQUENCIES = [
   ['hourly', 'Every hour'],
@@ -26,27 +30,42 @@ const FREQUENCIES = [
 ];
 const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 
+/** @param {Partial<Api.Retention>} keep */
 export function retentionText(keep) {
-  const rules = Object.keys(PERIODS).filter((period) => keep?.[period] > 0);
-  return rules.map((period) => `${keep[period]} ${PERIODS[period].toLowerCase()}`).join(', ') || 'All';
+  const rules = PERIODS.filter(([period]) => keep?.[period] > 0);
+  return rules.map(([period, label]) => `${keep[period]} ${label.toLowerCase()}`).join(', ') || 'All';
 }
 
-/** Puts the expressions that the form produces into words, and returns others unchanged. */
+/**
+ * Puts the expressions that the form produces into words, and returns others unchanged.
+ * @param {string} schedule
+ */
 export function scheduleText(schedule) {
   const [, minute, hour, days, zone = 'UTC'] = /^(\d+) (\d+) (\S+ \S+ \S+)(?: (\S+))?$/.exec(schedule) ?? [];
   const frequency = days && FREQUENCIES.find(([key]) => DAYS[key] === days);
   return frequency ? `${frequency[1]} at ${hour.padStart(2, '0')}:${minute.padStart(2, '0')} ${zone}` : schedule;
 }
 
-/** The part of a form that chooses the times and the retention. */
+/**
+ * The part of a form that chooses the times and the retention.
+ * @param {object} initial
+ * @param {string} initial.frequency
+ * @param {string} [initial.schedule]
+ * @param {Partial<Api.Retention>} [initial.keep]
+ * @param {Api.BackupPreset[]} [initial.presets]
+ * @param {string} initial.hint
+ */
 function timing({ frequency, schedule, keep, presets = [], hint }) {
+  /** @param {Values} values */
   const presetOf = (values) => presets.find(({ name }) => name === values.frequency);
   const options = [
     ...FREQUENCIES,
     ...presets.map(({ name, keep }) => [name, `Preset ${name}: ${retentionText(keep)}`]),
   ];
+  /** @param {(typeof PERIODS)[number]} entry */
   const count = ([period, label]) => textField(label, period, { type: 'number', min: 0, value: keep?.[period] ?? 0 });
 
+  /** @param {Values} values */
   function read(values) {
     const preset = presetOf(values);
     if (preset) return { schedule: preset.schedule, keep: preset.keep };
@@ -54,12 +73,13 @@ function timing({ frequency, schedule, keep, presets = [], hint }) {
     const days = DAYS[values.frequency];
     return {
       schedule: days ? `${minute} ${hour} ${days} ${ZONE}` : (values.schedule ?? 'hourly'),
-      keep: Object.fromEntries(Object.keys(PERIODS).map((period) => [period, Number(values[period])])),
+      keep: Object.fromEntries(PERIODS.map(([period]) => [period, Number(values[period])])),
     };
   }
 
   return {
     read,
+    /** @param {Values} values */
     fields: (values) => [
       field('When', select('frequency', options, frequency)),
       DAYS[values.frequency] && textField(`Time (${ZONE})`, 'time', { type: 'time', value: '01:00' }),
@@ -71,14 +91,9 @@ function timing({ frequency, schedule, keep, presets = [], hint }) {
           'A time zone may follow. The default is UTC.',
         ),
       !presetOf(values) &&
-        h(
-          'fieldset',
-          { key: 'keep' },
-          h('legend', 'How many to keep'),
-          Object.entries(PERIODS).map(count),
-          h('small', hint),
-        ),
+        h('fieldset', { key: 'keep' }, h('legend', 'How many to keep'), PERIODS.map(count), h('small', hint)),
     ],
+    /** @param {Values} values */
     async preview(values) {
       const { runs_ms: runs } = await get('/schedule-preview', { schedule: read(values).schedule });
       return h(
@@ -112,6 +127,10 @@ export const scheduleSnapshots = task(() => {
   };
 });
 
+/**
+ * @param {Pick<Api.Policy, 'name' | 'volumes'>} policy
+ * @returns {Promise<Dialog>}
+ */
 async function volumesDialog({ name, volumes: members }) {
   const names = (await get('/volumes')).volumes.map((volume) => volume.name);
   const attached = new Set(members.map(({ volume }) => volume));
@@ -135,6 +154,7 @@ async function volumesDialog({ name, volumes: members }) {
 
 export const chooseVolumes = task(volumesDialog);
 
+/** @type {Task<[Api.Policy]>} */
 export const deleteSnapshotSchedule = task(async ({ name, volumes }) => {
   if (volumes.length)
     throw { message: `schedule ${name} still has volumes`, remedy: 'take them out with the button Volumes' };
@@ -147,7 +167,10 @@ export const deleteSnapshotSchedule = task(async ({ name, volumes }) => {
   };
 });
 
-/** Edits the policy `old`. If that has no name, it only supplies the initial values of a new one. */
+/**
+ * Edits the policy `old`. If that has no name, it only supplies the initial values of a new one.
+ * @type {Task<[old?: Partial<Api.BackupPolicy>]>}
+ */
 export const scheduleBackups = task(async (old = { volumes: ['*'] }) => {
   const [repository, { backup_presets: presets }] = await Promise.all([repositoryField(old.repository), get('/forms')]);
   const initial = old.name
@@ -158,7 +181,9 @@ export const scheduleBackups = task(async (old = { volumes: ['*'] }) => {
     presets,
     hint: 'Older backups of this schedule are deleted. With only zeros, all are kept.',
   });
+  /** @param {Values} values */
   const kept = (values) => retentionText(times.read(values).keep);
+  /** @param {Values} values */
   const changesRetention = (values) => Boolean(old.name) && kept(values) !== retentionText(old.keep);
   return {
     title: old.name ? `Edit schedule ${old.name}` : 'Schedule backups',
@@ -215,8 +240,10 @@ export const scheduleBackups = task(async (old = { volumes: ['*'] }) => {
   };
 });
 
+/** @param {Api.BackupPolicy} policy */
 const selection = ({ selected }) => format.names(selected.map(({ volume }) => volume)) || 'no volumes';
 
+/** @type {Task<[Api.BackupPolicy]>} */
 export const runBackupSchedule = task((policy) => ({
   title: `Run schedule ${policy.name}`,
   text: `It backs up ${selection(policy)}, and then deletes its expired backups.`,
@@ -225,6 +252,7 @@ export const runBackupSchedule = task((policy) => ({
     request('POST', '/backup-policies/{name}/run', { name: policy.name }).then(() => `Started schedule ${policy.name}`),
 }));
 
+/** @type {Task<[Api.BackupPolicy]>} */
 export const deleteBackupSchedule = task((policy) => ({
   title: `Delete schedule ${policy.name}`,
   text: `It selects ${selection(policy)}, and makes no further backups. The existing ones are kept, and no longer expire.`,

@@ -1,21 +1,27 @@
 // The dialogs for volumes and their snapshots.
 
-import { dryRun, get, now, ownProject, path, randomHex, request } from '../api.js';
+import { absent, dryRun, get, now, ownProject, path, randomHex, request } from '../api.js';
 import { field, openDialog, select, task, textInput } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { effects } from '../widgets.js';
 import { jobDialog, pause } from './jobs.js';
 
+/** @type {Record<string, number>} */
 const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
 /** A verification that reports nothing for this many seconds has not found a node. */
 const VERIFY_START_POLLS = 60;
 
 const NAME = '[A-Za-z0-9_][A-Za-z0-9_.\\-]*';
 
-/** The names of Proxmox VE's own snapshots cannot contain a dot, so this prefix rules out a collision. */
+/**
+ * The names of Proxmox VE's own snapshots cannot contain a dot, so this prefix rules out a collision.
+ * @param {Api.VolumeSummary | Api.VolumeDetail} volume
+ * @param {string} name
+ */
 export const snapshotName = ({ labels }, name) => (labels['pve.owner'] ? `blockd.${name}` : name);
 
+/** @param {Api.VolumeSummary | Api.VolumeDetail} volume */
 export function snapshotNameField(volume) {
   const prefix = snapshotName(volume, '');
   const value = `manual-${format.timestamp(now()).replace(/[-:]/g, '').replace(' ', '-')}`;
@@ -24,11 +30,19 @@ export function snapshotNameField(volume) {
   return field('Snapshot name', input, `Letters, digits, hyphens, underscores and dots.${note}`);
 }
 
+/**
+ * @param {string} label
+ * @param {string} value
+ */
 export function volumeNameField(label, value) {
   const input = textInput('name', { value, maxlength: 128, pattern: `(${NAME}\\/)?${NAME}` });
   return field(label, input, 'Letters, digits, hyphens, underscores and dots. In a project, use PROJECT/NAME.');
 }
 
+/**
+ * @param {string} label
+ * @param {number} bytes
+ */
 function sizeField(label, bytes) {
   const unit = Object.keys(UNITS).findLast((name) => bytes % UNITS[name] === 0) ?? 'MiB';
   const number = textInput('size', { type: 'number', min: 0, step: 'any', value: Math.ceil(bytes / UNITS[unit]) });
@@ -41,16 +55,20 @@ function sizeField(label, bytes) {
   return field(label, h('span.joined', number, units));
 }
 
-/** Rounds up to whole mebibytes, because a fraction such as 1.1 GiB is not a multiple of the block size. */
-const sizeOf = ({ size, unit }) => Math.ceil((size * UNITS[unit]) / UNITS.MiB) * UNITS.MiB;
+/**
+ * Rounds up to whole mebibytes, because a fraction such as 1.1 GiB is not a multiple of the block size.
+ * @param {Values} values
+ */
+const sizeOf = ({ size, unit }) => Math.ceil((Number(size) * UNITS[unit]) / UNITS.MiB) * UNITS.MiB;
 
+/** @param {string} name */
 export function showVolume(name) {
   location.hash = path`#/volumes/${name}`;
 }
 
 export async function createVolume() {
   // Without the list, the dialog still works, and its request reports the error.
-  const { classes } = await get('/classes').catch(() => ({ classes: [] }));
+  const classes = (await get('/classes').catch(absent))?.classes ?? [];
   const names = [['', 'Default'], ...classes.map(({ name }) => [name, name])];
   const copies = [
     ['', 'Default (3, or as the class or project says)'],
@@ -86,6 +104,7 @@ export async function createVolume() {
   });
 }
 
+/** @param {Api.VolumeDetail} volume */
 export function growVolume({ name, size_bytes: size }) {
   openDialog({
     title: `Grow ${name}`,
@@ -99,6 +118,7 @@ export function growVolume({ name, size_bytes: size }) {
   });
 }
 
+/** @param {Api.VolumeDetail} volume */
 export function createSnapshot(volume) {
   const { name } = volume;
   openDialog({
@@ -114,7 +134,10 @@ export function createSnapshot(volume) {
   });
 }
 
-/** Clones a snapshot, or the current state of the volume if `snapshot` is undefined. */
+/**
+ * Clones a snapshot, or the current state of the volume if `snapshot` is undefined.
+ * @param {Partial<Api.Snapshot>} source
+ */
 export function cloneVolume({ volume, snapshot }) {
   openDialog({
     title: `Clone ${snapshot ? `${volume}@${snapshot}` : volume}`,
@@ -129,6 +152,7 @@ export function cloneVolume({ volume, snapshot }) {
   });
 }
 
+/** @param {Api.Snapshot} snapshot */
 export function rollBack({ volume, snapshot, created_ms: created }) {
   openDialog({
     title: `Roll back ${volume}`,
@@ -142,6 +166,7 @@ export function rollBack({ volume, snapshot, created_ms: created }) {
   });
 }
 
+/** @param {Api.Snapshot} snapshot */
 export function deleteSnapshot({ name, volume, snapshot }) {
   openDialog({
     title: `Delete snapshot ${name}`,
@@ -155,16 +180,18 @@ export function deleteSnapshot({ name, volume, snapshot }) {
   });
 }
 
+/** @type {Task<[Api.VolumeDetail]>} */
 export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) => {
+  /** @type {Fields<'DELETE', '/volumes/{name}'>} */
   const deletion = { name, with_snapshots: snapshots.length > 0 };
   // A volume can be deleted even if its backups cannot be described.
-  const coverage = get('/backup-coverage').catch(() => ({ volumes: [] }));
-  const [{ settings }, { volumes }] = await Promise.all([
+  const coverage = get('/backup-coverage').catch(absent);
+  const [{ settings }, covered] = await Promise.all([
     get('/settings'),
     coverage,
     dryRun('DELETE', '/volumes/{name}', deletion),
   ]);
-  const row = volumes.find(({ volume, state }) => volume === name && state !== 'absent');
+  const row = covered?.volumes.find(({ volume, state }) => volume === name && state !== 'absent');
   const early = settings.trash_gives_way === 'on' ? ', or less if the drives fill up' : '';
   return {
     title: `Delete ${name}`,
@@ -185,6 +212,7 @@ export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) =
   };
 });
 
+/** @param {Api.TrashedVolume} volume */
 export function undeleteVolume(volume) {
   openDialog({
     title: `Undelete ${volume.name}`,
@@ -199,6 +227,7 @@ export function undeleteVolume(volume) {
   });
 }
 
+/** @type {Task<[Api.TrashedVolume]>} */
 export const eraseVolume = task(async ({ id, name, snapshots, trashed_ms: trashed }) => {
   await dryRun('DELETE', '/trash/{name}', { name: `@${id}` });
   return {
@@ -210,6 +239,7 @@ export const eraseVolume = task(async ({ id, name, snapshots, trashed_ms: trashe
   };
 });
 
+/** @type {Task<[Api.VolumeDetail]>} */
 export const renameVolume = task(({ name }) => ({
   title: `Rename ${name}`,
   text: 'Guests and backup schedules that use the old name no longer find the volume.',
@@ -222,6 +252,7 @@ export const renameVolume = task(({ name }) => ({
   },
 }));
 
+/** @type {Task<[Api.VolumeDetail]>} */
 export const flattenVolume = task(({ name, parent }) => ({
   title: `Flatten ${name}`,
   text: `A job copies the data that the clone shares with ${parent}. The clone then takes more space, and no longer needs its source.`,
@@ -229,7 +260,10 @@ export const flattenVolume = task(({ name, parent }) => ({
   run: () => request('POST', '/volumes/{name}/flatten', { name }).then(jobDialog),
 }));
 
-/** Compares the replicas, and with `repair`, resyncs those that differ. */
+/**
+ * Compares the replicas, and with `repair`, resyncs those that differ.
+ * @type {Task<[name: string, repair: boolean]>}
+ */
 export const verifyVolume = task((name, repair) => ({
   title: `${repair ? 'Repair' : 'Verify'} ${name}`,
   text: [
@@ -237,7 +271,7 @@ export const verifyVolume = task((name, repair) => ({
     repair && ' Replicas that differ from the newest one are overwritten with its data.',
   ],
   submit: repair ? 'Repair' : 'Verify',
-  async run(values, show) {
+  async run(_values, show) {
     // With the same id, the call returns the progress.
     const id = randomHex(16);
     for (let silent = 0; silent < VERIFY_START_POLLS; silent++) {
@@ -254,7 +288,13 @@ export const verifyVolume = task((name, repair) => ({
   },
 }));
 
+/**
+ * @param {string} name
+ * @param {Api.FaultyDrive[]} faulty
+ * @param {boolean} repair
+ */
 function faultsDialog(name, faulty, repair) {
+  /** @param {Api.FaultyDrive} drive */
   const describe = ({ drive, node, differing_extents: differing, corrupt_extents: corrupt }) =>
     `Drive ${drive} on ${node}: ${format.count(differing, 'differing extent')}, and ${corrupt} with bad blocks`;
   return {
