@@ -360,17 +360,15 @@ function replicas({ placement, faults }, drives) {
 
 /** @param {Api.Snapshot} snapshot */
 function snapshotRow(snapshot) {
-  const { created_ms: created, policy, protect_until_ms: protectedUntil, labels } = snapshot;
-  // The backup daemons' labels mean nothing to a reader, except for where the snapshot was backed up.
-  const repositories = Object.keys(labels).flatMap((key) => /^blockd\.backup\.(.+)/.exec(key)?.[1] ?? []);
-  const ownLabels = Object.entries(labels).filter(([key]) => !/^blockd\.(backup|held)/.test(key));
+  const { created_ms: created, policy, protect_until_ms: protectedUntil, labels, marks } = snapshot;
+  const repositories = Object.keys(marks?.backups ?? {});
   const notes = [
     snapshot.sealed ? time(created) : 'In progress',
     policy && ` · policy ${policy}`,
     repositories.length > 0 && ` · in ${repositories.join(', ')}`,
     protectedUntil > now() && ` · protected until ${format.timestamp(protectedUntil)}`,
   ];
-  const tags = ownLabels.map(([key, value]) => h('span.tag', `${key}=${value}`));
+  const tags = Object.entries(labels).map(([key, value]) => h('span.tag', `${key}=${value}`));
   return h(
     'div.row',
     icon('snapshot'),
