@@ -61,7 +61,7 @@ const TONES = {
     'behind',
     'expired',
   ],
-  error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back', 'damaged'],
+  error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back', 'damaged', 'unavailable'],
 };
 
 /** @param {string} status */
