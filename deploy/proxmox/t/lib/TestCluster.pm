@@ -8,6 +8,8 @@ use v5.36;
 use Exporter qw(import);
 use File::Path qw(make_path);
 use File::Temp qw(tempdir);
+use Hash::Util qw(lock_ref_keys unlock_ref_keys);
+use JSON::PP ();
 use POSIX ();
 use Time::HiRes qw(sleep);
 
@@ -46,6 +48,21 @@ $PVE::Storage::Custom::Blockd::Access::SOURCE_TIMEOUT = 60;
 $PVE::Storage::Custom::Blockd::State::SHARED_DIR = "$WORK_DIR/shared";
 $PVE::Storage::Custom::Blockd::Wait::BOOT_TIMEOUT = 0;
 
+# blockctl prints every field of a message, so reading any other key is a mistake. Perl would return
+# undef for it, which the plugin could take for "not attached". A locked hash dies instead.
+$PVE::Storage::Custom::Blockd::Blockctl::JSON->filter_json_object(sub($object) {
+    # The keys of labels are data.
+    unlock_ref_keys($object->{labels}) if ref($object->{labels}) eq 'HASH';
+    return lock_ref_keys($object);
+});
+
+# The plugin catches many errors and continues, which must not hide this one.
+$SIG{__DIE__} = sub($error) {
+    return if $error !~ /^Attempt to access disallowed key/;
+    require Test::More;
+    Test::More::fail("the plugin reads only keys that blockctl prints: $error");
+};
+
 # Makes the plugin run on node 1, 2 or 3 from now on.
 sub on_node($number) {
     $PVE::INotify::NODENAME = "pve$number";
@@ -72,6 +89,8 @@ in_pve_cluster('main');
 
 # Runs blockctl with arguments that are separated by spaces.
 sub ctl($args, %options) {
+    # Unlike the plugin, a test may check that a key is absent.
+    local $PVE::Storage::Custom::Blockd::Blockctl::JSON = JSON::PP->new;
     return PVE::Storage::Custom::Blockd::Blockctl::blockctl($args, [split(' ', $args)], %options);
 }
 

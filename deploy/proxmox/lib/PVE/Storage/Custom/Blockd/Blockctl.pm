@@ -16,8 +16,9 @@ our @EXPORT_OK = qw(blockctl is_outage local_node now run_program);
 our @COMMAND = ('/usr/bin/blockctl');
 our @NODE_OPTIONS = ();
 
-# Proxmox VE has JSON::XS, which is needed to list thousands of volumes quickly.
-my $JSON = eval { require JSON::XS; JSON::XS->new } // do { require JSON::PP; JSON::PP->new };
+# Proxmox VE has JSON::XS, which is needed to list thousands of volumes quickly. The tests
+# add a filter to this decoder.
+our $JSON = eval { require JSON::XS; JSON::XS->new } // do { require JSON::PP; JSON::PP->new };
 
 # Returns the time in seconds on a clock that never jumps.
 sub now() {
