@@ -40,7 +40,9 @@
     - name: Open blockd's ports in the firewall
       ansible.builtin.command: blockctl proxmox firewall --format json
       register: blockd_proxmox_firewall
-      changed_when: (blockd_proxmox_firewall.stdout | default('{}', true) | from_json).changed | default(false)
+      changed_when:
+        - blockd_proxmox_firewall.stdout | default('') | length > 0
+        - (blockd_proxmox_firewall.stdout | from_json).changed
 
     - name: List the storages
       ansible.builtin.command: pvesh get /storage --output-format json
