@@ -43,7 +43,7 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: rustup component add clippy
-      - run: cargo xtask verify --suite clippy,rustdoc
+      - run: cargo xtask verify --suite clippy,rustdoc,javascript
 
   package:
     runs-on: ubuntu-24.04

@@ -7,7 +7,8 @@ use super::default;
 use super::harness::IgnoredTest;
 use crate::{fuzz, tools};
 use anyhow::{Result, ensure};
-use e2e::{Run, binaries};
+use e2e::{Run, binaries, prerequisites};
+use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The name of the suite that consists of `cargo xtask verify`.
@@ -114,6 +115,14 @@ pub const SUITES: &[Suite] = &[
         needs: &[Need::Tool("cargo-deny")],
         queue: Queue::Background,
         work: Work::Check(check_dependencies),
+    },
+    Suite {
+        name: "javascript",
+        description: "The dashboard's scripts agree with the schema, and pass the linter and the formatter",
+        needs_root: false,
+        needs: &[],
+        queue: Queue::Background,
+        work: Work::Check(check_javascript),
     },
     Suite {
         name: "models",
@@ -316,6 +325,14 @@ fn check_names(tests: &[String]) -> Result<()> {
 /// Leaves out the advisories, because their database is not in a package registry. The GitHub workflow checks them.
 fn check_dependencies() -> Result<()> {
     tools::command("cargo-deny")?.words("check bans licenses sources").run_attached()
+}
+
+/// Installs the tools in the versions of `package-lock.json`, and runs them on the dashboard.
+fn check_javascript() -> Result<()> {
+    prerequisites::require(&["npm"])?;
+    let dir = binaries::workspace_root().join("crates/ops/web");
+    Command::new("npm").current_dir(&dir).words("ci --ignore-scripts --no-audit --no-fund").run_attached()?;
+    Command::new("npm").current_dir(&dir).words("run check").run_attached()
 }
 
 fn simulate() -> Result<()> {

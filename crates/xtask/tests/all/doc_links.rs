@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Returns all files below `dir`, except for build output and git's own files.
+/// Returns all files below `dir`, except for build output, npm's packages and git's own files.
 fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -18,6 +18,7 @@ fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
             files.push(path);
         } else if path.is_dir()
             && !path.ends_with(".git")
+            && !path.ends_with("node_modules")
             && !path.ends_with("target")
             && path != target_dir()
         {

@@ -17,7 +17,8 @@ export function openLogin({ enter, draw, error, invited }) {
   let hasProvider = false;
   /** @param {Attributes} [more] */
   const nameField = (more) => field('Name', textInput('name', { autocomplete: 'username', ...more }));
-  /** @type {Record<string, { title?: string, fields: Content, logIn(values: Values): Promise<Login>, hint?: string[] }>} */
+  /** @typedef {{ title?: string, fields: Content, logIn(values: Values): Promise<Login>, hint?: string[] }} Form */
+  /** @type {Record<string, Form>} */
   const forms = {
     password: {
       fields: [nameField(), account.passwordFields()],
