@@ -20,6 +20,7 @@
 //! 2. [`crate::core`] has the mechanisms that all features share. `core/sessions/session.rs` has the rules on which
 //!    consistency depends.
 //! 3. [`features`] has a folder for each feature, with its commands, the leader's decisions and its tests.
+//! 4. `registry.rs` has the interface of a feature, and `dispatcher.rs` takes an administrative call to its handler.
 //!
 //! # Invariants
 //!
@@ -29,8 +30,11 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod audit_text;
 pub mod core;
+mod dispatcher;
 pub mod features;
+mod registry;
 pub mod service;
 pub mod state;
 #[cfg(test)]
@@ -41,7 +45,7 @@ mod tests;
 pub use crate::core::branches::rows::{
     Branch, Class, ClassChange, Phase, Seal, Session, Snapshot, SnapshotState, Volume,
 };
-pub use crate::core::calls::admin::AdminRequest;
+pub use crate::core::calls::call::Inputs;
 pub use crate::core::calls::ids::{Caller, Proposal, Token};
 pub use crate::core::commands::answer::{AdminResponse, Outcome, Response};
 pub use crate::core::commands::command::{Command, DecodeError, Op};
@@ -52,6 +56,8 @@ pub use crate::core::membership::settings::{RebuildPace, Setting, Settings};
 pub use crate::core::recovery::Recovery;
 pub use crate::core::tables::{KeyChange, Row, Table};
 pub use crate::features::health::reports::state_dir_check;
+pub use crate::registry::View;
 pub use crate::service::{Service, ServiceEffect, ServiceEvent};
 pub use crate::state::MetaState;
 pub use schema::refusal::AdminRefusal;
+pub use schema::request::Request;

@@ -15,9 +15,11 @@
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::garbage::Unswept;
-use crate::core::branches::rows::{Branch, GarbageKey, GarbagePage, PolicyId, Snapshot, Trashed, Volume};
+use crate::core::branches::rows::{
+    Branch, GarbageKey, GarbagePage, PolicyId, RewindPoint, Snapshot, Trashed, Volume,
+};
 use crate::core::commands::answer::{Outcome, Response};
-use crate::core::commands::command::Command;
+use crate::core::commands::command::{Command, Op};
 use crate::core::commands::dedup::CachedResponse;
 use crate::core::commands::event::EventRecord;
 use crate::core::jobs::rows::Job;
@@ -38,12 +40,21 @@ use crate::features::keys::Keys;
 use crate::features::projects::Catalog;
 use crate::features::publications::Usage;
 use crate::features::snapshots::rows::{Policy, PolicyBinding, Quota};
+use crate::features::{access, backups, keys, projects, publications, rewind, volumes};
+use proto::access::AccessList;
+use proto::control::MetaResponse;
 use proto::inventory::BranchInventory;
+use proto::keys::{BranchKeys, DataKeyId};
+use proto::qos::Limits;
 use proto::work::{ItemMap, Unit, ViewMap};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
-    RequestId, VolumeId,
+    RequestId, Span, VolumeId,
 };
+use schema::catalog::{Definition, Layers};
+use schema::properties::Properties;
+use schema::publication::Publication;
+use schema::refusal::AdminRefusal;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// All cluster metadata, as of one Raft log index.
@@ -270,9 +281,7 @@ impl MetaState {
     pub fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
     }
-}
 
-impl MetaState {
     pub(crate) fn record_change(&mut self, record_change: Change) {
         let index = self.header.applied;
         self.changelog.push(index, record_change);
@@ -283,5 +292,154 @@ impl MetaState {
         let complete = seen >= self.changelog.complete_after;
         let first = self.changelog.ring.partition_point(|(index, _)| *index <= seen);
         complete.then(|| self.changelog.ring.range(first..).map(|(_, change)| change))
+    }
+}
+
+// The core's requests that exactly one feature serves. A fact that concerns any number of features goes through
+// `core/hooks.rs` instead.
+impl MetaState {
+    /// Returns the cluster's authorities and the holders of its certificates.
+    pub fn access(&self) -> &Access {
+        access::access(self)
+    }
+
+    /// Names the command's caller in the events after number `last`.
+    pub(crate) fn attribute_events(&mut self, command: &Command, response: &Response, last: u64) {
+        access::attribute_events(self, command, response, last);
+    }
+
+    /// Grants a new volume to the provisioner that has created it.
+    pub(crate) fn grant_to_creator(&mut self, command: &Command, response: &Response) {
+        access::grant_to_creator(self, command, response);
+    }
+
+    /// Returns the nodes and users whose connections a node accepts.
+    pub fn access_list(&self) -> AccessList {
+        access::access_list(self)
+    }
+
+    /// Returns the state of backups, standbys, tiers and the read cache.
+    pub fn backups(&self) -> &schema::backups::Records {
+        backups::backups(self)
+    }
+
+    /// Writes a record on metad's own behalf.
+    pub(crate) fn put_record<T: schema::backups::Record>(&mut self, name: &str, value: &T) {
+        backups::put_record(self, name, value);
+    }
+
+    /// Notes that a guest has attached the volume, or with `is_attach` false that one has detached.
+    pub(crate) fn note_activity(&mut self, volume: VolumeId, is_attach: bool) {
+        backups::note_activity(self, volume, is_attach);
+    }
+
+    /// Restarts the age of a volume that enters service, so that no rule removes it before its guest has started.
+    pub(crate) fn restart_age(&mut self, volume: VolumeId) {
+        backups::restart_age(self, volume);
+    }
+
+    /// Returns the key with which the branch's own blocks are encrypted.
+    pub fn key_of(&self, branch: BranchId) -> Option<DataKeyId> {
+        keys::key_of(self, branch)
+    }
+
+    /// Returns the keys that reading the branch takes, or `None` if it takes none.
+    pub fn keys_to_read(&self, branch: BranchId) -> Option<BranchKeys> {
+        keys::keys_to_read(self, branch)
+    }
+
+    /// Marks a new or recovered branch as encrypted with `key`, if that is set.
+    pub(crate) fn bind_key(&mut self, branch: BranchId, key: Option<DataKeyId>) {
+        keys::bind_key(self, branch, key);
+    }
+
+    /// Looks up a project by name.
+    pub fn project(&self, name: &str) -> Option<&Definition> {
+        projects::project(self, name)
+    }
+
+    /// Returns the layers of a volume that has this name and these own properties.
+    pub(crate) fn layers<'a>(&'a self, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
+        projects::layers(self, name, local)
+    }
+
+    /// Returns the layers from which the volume takes its properties.
+    pub(crate) fn layers_of(&self, volume: VolumeId) -> Layers<'_> {
+        projects::layers_of(self, volume)
+    }
+
+    /// Returns the limits on the volume's I/O.
+    pub fn limits(&self, volume: VolumeId) -> Limits {
+        projects::limits(self, volume)
+    }
+
+    /// Returns the node of the volume's guest and the value of `follow_after`, if the volume has both.
+    pub fn followed_guest(&self, volume: VolumeId) -> Option<(NodeId, Span)> {
+        projects::followed_guest(self, volume)
+    }
+
+    /// Returns the volume's `follow_after`, unless that is off.
+    pub fn follow_after(&self, volume: VolumeId) -> Option<Span> {
+        projects::follow_after(self, volume)
+    }
+
+    /// Returns the projects and classes that name the pool, as `project NAME` or `class NAME`.
+    pub fn pool_users(&self, pool: &str) -> Vec<String> {
+        projects::pool_users(self, pool)
+    }
+
+    /// Returns the hosts that may use the volume, if any.
+    pub fn publication(&self, volume: VolumeId) -> Option<Publication> {
+        publications::publication(self, volume)
+    }
+
+    /// Returns the branch that `NAME:TICKET` denotes, if that ticket is current.
+    pub(crate) fn resolve_ticket(&self, export: &str) -> Option<BranchId> {
+        publications::resolve_ticket(self, export)
+    }
+
+    /// Returns the response for a migration's target that has only read, or `None` if `export` is the writer's.
+    pub(crate) fn admit_target(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        export: &str,
+        node: NodeId,
+        writes: bool,
+    ) -> Option<MetaResponse> {
+        publications::admit_target(self, at, branch, export, node, writes)
+    }
+
+    /// Returns a host to which the volume is published, which keeps other guests out.
+    pub(crate) fn excluding_host(&self, volume: VolumeId) -> Option<String> {
+        publications::excluding_host(self, volume)
+    }
+
+    /// Stores or removes the record of an orchestrator's use of the volume.
+    pub(crate) fn set_usage(&mut self, volume: VolumeId, usage: Option<Usage>) {
+        publications::set_usage(self, volume, usage);
+    }
+
+    /// Returns the sealed points of a volume, including those from before a rollback, oldest first.
+    pub fn history(
+        &self,
+        volume: VolumeId,
+    ) -> impl DoubleEndedIterator<Item = ((BranchId, Generation), RewindPoint)> + '_ {
+        rewind::history(self, volume)
+    }
+
+    /// Removes sealed points.
+    pub(crate) fn drop_points(&mut self, views: &[(BranchId, Generation)]) {
+        rewind::drop_points(self, views);
+    }
+
+    /// Refuses a command whose effect its sender cannot have foreseen.
+    pub fn check_proposal(&self, op: &Op) -> Result<(), AdminRefusal> {
+        rewind::check_proposal(self, op)
+    }
+
+    /// Returns the volumes in the trash that have replicas on the drive and may give way to a guest at the date `at`.
+    pub fn evictable_trash(&self, at: u64, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId)> {
+        volumes::evictable_trash(self, at, drive)
     }
 }

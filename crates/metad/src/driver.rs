@@ -15,8 +15,8 @@ use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
 use cluster::{
-    AdminRefusal, AdminRequest, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service,
-    ServiceEffect, ServiceEvent, Table, Token,
+    AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service, ServiceEffect,
+    ServiceEvent, Table, Token,
 };
 use platform::clock::raw_monotonic;
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
@@ -159,25 +159,45 @@ impl Driver {
         send(&self.calls, move |task| task.event(ServiceEvent::Clock { node, wall_ms }));
     }
 
-    /// Handles an admin request, as part of `dry_run` if that is set. `id` deduplicates retries.
-    pub async fn handle_admin_request(
+    /// Delivers a `Call` or a `Submit` event for the current caller, and waits for the response. `object` is for the
+    /// audit record of a denial.
+    pub async fn dispatch(
         &self,
-        dry_run: Option<RequestId>,
-        id: Option<RequestId>,
-        request: AdminRequest,
+        object: String,
+        event: impl FnOnce(Token) -> ServiceEvent + Send + 'static,
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        let caller = gate::caller_of(&request);
+        gate::note_object(object);
+        let caller = gate::caller();
         send(&self.calls, move |task| {
             let token = task.token();
             if let Some(caller) = caller {
                 task.service.set_caller(token, caller);
             }
             task.admins.insert(token, done);
-            task.event(match dry_run {
-                Some(run) => ServiceEvent::DryRun { token, run, id, request },
-                None => ServiceEvent::Admin { token, id, request },
-            });
+            task.event(event(token));
+        });
+        wait.await.map_err(|_| ShuttingDown)
+    }
+
+    /// Proposes a command, as part of `dry_run` if that is set. `id` deduplicates retries.
+    pub async fn submit(
+        &self,
+        dry_run: Option<RequestId>,
+        id: Option<RequestId>,
+        op: cluster::Op,
+    ) -> Result<AdminResult, ShuttingDown> {
+        self.dispatch(op.audit_text().0, move |token| ServiceEvent::Submit { token, id, dry_run, op }).await
+    }
+
+    /// Like [`Driver::read`], but also shows the leader's volatile state.
+    pub async fn view<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&cluster::View) -> T + Send + 'static,
+    ) -> Result<T, ShuttingDown> {
+        let (done, wait) = oneshot::channel();
+        send(&self.calls, move |task| {
+            let _ = done.send(read(&task.service.view(&task.state)));
         });
         wait.await.map_err(|_| ShuttingDown)
     }

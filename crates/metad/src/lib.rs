@@ -5,8 +5,8 @@
 //!
 //! # Path of a request
 //!
-//! 1. `access` checks the client's certificate. A gRPC service in `rpc` then checks that this metad is the leader
-//!    and converts the request.
+//! 1. `access` checks the client's certificate. `rpc` then checks that this metad is the leader. A call that needs
+//!    I/O, such as hashing a password, also passes through its route in `features`.
 //! 2. The task in `driver` passes it to `cluster::Service`, which responds directly or proposes a command.
 //! 3. [`raft`] replicates the command. Once it is committed, the driver applies it to `cluster::MetaState`, and
 //!    the changed rows are written to the database.

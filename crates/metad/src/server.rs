@@ -28,7 +28,6 @@ use crate::rpc::provisioning::NbdAddresses;
 use crate::rpc::raft::RaftRpc;
 use anyhow::{Context, anyhow};
 use api::pki::Tls;
-use api::v1::cluster_service_server::ClusterServiceServer;
 use api::v1::enrollment_service_server::EnrollmentServiceServer;
 use api::v1::node_service_server::NodeServiceServer;
 use api::v1::raft_service_server::RaftServiceServer;
@@ -130,14 +129,13 @@ impl Metad {
         let backups = Backups { members: members.clone(), db, snapshots: snapshots.clone() };
         let nbd_addresses = NbdAddresses::default();
         let cluster = ClusterRpc {
-            backup_changes: Arc::default(),
             driver: driver.clone(),
             leadership: leadership.clone(),
             members: members.clone(),
             backups: backups.clone(),
             nbd_addresses: nbd_addresses.clone(),
         };
-        let admin = admin_routes(cluster.clone());
+        let admin = crate::rpc::routes::router(cluster.clone());
         Ok(Metad {
             cluster,
             audit: tokio::spawn(crate::audit::run(members.clone(), config.clone())).abort_handle(),
@@ -212,14 +210,6 @@ fn load(path: &Path) -> anyhow::Result<(Db, MetaState, Provenance)> {
     let provenance = Provenance::examine(path, db.last_entry()?.or(db.purged()?))
         .with_context(|| format!("cannot record the creation time of {}", path.display()))?;
     Ok((db, state, provenance))
-}
-
-/// Returns the services for administrators, which both the local socket and the TCP port offer.
-fn admin_routes(cluster: ClusterRpc) -> axum::Router {
-    let cluster = ClusterServiceServer::new(cluster)
-        .max_decoding_message_size(api::MESSAGE_MAX)
-        .max_encoding_message_size(api::MESSAGE_MAX);
-    Routes::new(WithDryRuns(cluster)).into_axum_router()
 }
 
 /// Serves all services over TLS until `stop` completes.

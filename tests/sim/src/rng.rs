@@ -1,5 +1,6 @@
 //! The simulator's only source of randomness.
 
+use proto::RequestId;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
@@ -18,6 +19,10 @@ impl Rng {
     }
     pub fn next(&mut self) -> u64 {
         self.0.next_u64()
+    }
+
+    pub fn request_id(&mut self) -> RequestId {
+        RequestId(u128::from(self.next()) << 64 | u128::from(self.next()))
     }
     /// Derives an independent generator, so that one component's draws do not shift another's.
     pub fn fork(&mut self) -> Rng {

@@ -107,199 +107,53 @@ impl Callers {
         }
     }
 }
-/// Request of the `ListKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListKeysRequest {}
-impl ::prost::Name for ListKeysRequest {
-    const NAME: &'static str = "ListKeysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListKeysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListKeysRequest".into()
-    }
+/// The kind of object that a field of a request names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ObjectType {
+    /// The field names no object.
+    Unspecified = 0,
+    /// An existing volume, or one of its snapshots if the field is a `SnapshotName`.
+    Volume = 1,
+    /// The name that a volume is going to have.
+    NewName = 2,
+    /// A volume in the trash, by name or id.
+    Trashed = 3,
+    /// A job, by id.
+    Job = 4,
+    /// A project.
+    Project = 5,
+    /// An object that no confined caller may name, such as a drive.
+    ClusterWide = 6,
 }
-/// The data keys, and whether the metads can unwrap them.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Keys {
-    /// The stored keys and the missing ones, by id.
-    #[prost(message, repeated, tag = "1")]
-    pub keys: ::prost::alloc::vec::Vec<DataKey>,
-    /// The key file of each metad, as of this call.
-    #[prost(message, repeated, tag = "2")]
-    pub metads: ::prost::alloc::vec::Vec<MetadKeys>,
-}
-impl ::prost::Name for Keys {
-    const NAME: &'static str = "Keys";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Keys".into()
+impl ObjectType {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OBJECT_TYPE_UNSPECIFIED",
+            Self::Volume => "VOLUME",
+            Self::NewName => "NEW_NAME",
+            Self::Trashed => "TRASHED",
+            Self::Job => "JOB",
+            Self::Project => "PROJECT",
+            Self::ClusterWide => "CLUSTER_WIDE",
+        }
     }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Keys".into()
-    }
-}
-/// The data key of a volume, without its secret.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DataKey {
-    /// Its id, 16 hexadecimal digits.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// The wrapping key, such as `file:3fa9c2d1e07b5a64` or `vault:transit/blockd:v2`. Empty if the data key is missing.
-    #[prost(string, tag = "2")]
-    pub wrapping_key: ::prost::alloc::string::String,
-    /// The volume that the key belongs to, and the clones that inherit blocks from that volume.
-    #[prost(string, repeated, tag = "3")]
-    pub needed_by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for DataKey {
-    const NAME: &'static str = "DataKey";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DataKey".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DataKey".into()
-    }
-}
-/// The state of one metad's key file.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetadKeys {
-    /// The name of the metad's host.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// False if the metad did not respond. The other fields are then empty.
-    #[prost(bool, tag = "2")]
-    pub responded: bool,
-    /// The wrapping keys that its file lists, oldest first. The last one wraps new data keys.
-    #[prost(string, repeated, tag = "3")]
-    pub wrapping_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Why it could not unwrap all data keys. Empty if it could.
-    #[prost(string, tag = "4")]
-    pub error: ::prost::alloc::string::String,
-}
-impl ::prost::Name for MetadKeys {
-    const NAME: &'static str = "MetadKeys";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadKeys".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadKeys".into()
-    }
-}
-/// Request of the `RotateKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RotateKeysRequest {
-    /// If true, a key service is not asked to create a new version of its key first.
-    #[prost(bool, tag = "1")]
-    pub rewrap_only: bool,
-}
-impl ::prost::Name for RotateKeysRequest {
-    const NAME: &'static str = "RotateKeysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RotateKeysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RotateKeysRequest".into()
-    }
-}
-/// Response of the `RotateKeys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeysRotated {
-    /// The wrapping key that all data keys now have.
-    #[prost(string, tag = "1")]
-    pub wrapping_key: ::prost::alloc::string::String,
-    /// Number of data keys that had another one.
-    #[prost(uint64, tag = "2")]
-    pub rewrapped: u64,
-    /// Those other wrapping keys.
-    #[prost(string, repeated, tag = "3")]
-    pub replaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for KeysRotated {
-    const NAME: &'static str = "KeysRotated";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.KeysRotated".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.KeysRotated".into()
-    }
-}
-/// Request of the `ExportKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportKeysRequest {}
-impl ::prost::Name for ExportKeysRequest {
-    const NAME: &'static str = "ExportKeysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportKeysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportKeysRequest".into()
-    }
-}
-/// A file with wrapped data keys. It is the response of `ExportKeys` and the request of `ImportKeys`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyExport {
-    /// The contents of the file.
-    #[prost(string, tag = "1")]
-    pub text: ::prost::alloc::string::String,
-    /// Number of keys in it. `ImportKeys` ignores this field.
-    #[prost(uint64, tag = "2")]
-    pub keys: u64,
-}
-impl ::prost::Name for KeyExport {
-    const NAME: &'static str = "KeyExport";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.KeyExport".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.KeyExport".into()
-    }
-}
-/// Response of the `ImportKeys` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeysImported {
-    /// Number of keys in the file.
-    #[prost(uint64, tag = "1")]
-    pub keys: u64,
-    /// Number of those that the cluster did not have.
-    #[prost(uint64, tag = "2")]
-    pub added: u64,
-}
-impl ::prost::Name for KeysImported {
-    const NAME: &'static str = "KeysImported";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.KeysImported".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.KeysImported".into()
-    }
-}
-/// Request of the `EraseKey` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EraseKeyRequest {
-    /// The key's id.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// Request id.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for EraseKeyRequest {
-    const NAME: &'static str = "EraseKeyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EraseKeyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EraseKeyRequest".into()
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OBJECT_TYPE_UNSPECIFIED" => Some(Self::Unspecified),
+            "VOLUME" => Some(Self::Volume),
+            "NEW_NAME" => Some(Self::NewName),
+            "TRASHED" => Some(Self::Trashed),
+            "JOB" => Some(Self::Job),
+            "PROJECT" => Some(Self::Project),
+            "CLUSTER_WIDE" => Some(Self::ClusterWide),
+            _ => None,
+        }
     }
 }
 /// The request of a call that lists all objects of one kind.
@@ -648,6 +502,49 @@ impl ::prost::Name for CapacitySummary {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.CapacitySummary".into()
+    }
+}
+/// The state of one metad's key file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadKeys {
+    /// The name of the metad's host.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// False if the metad did not respond. The other fields are then empty.
+    #[prost(bool, tag = "2")]
+    pub responded: bool,
+    /// The wrapping keys that its file lists, oldest first. The last one wraps new data keys.
+    #[prost(string, repeated, tag = "3")]
+    pub wrapping_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why it could not unwrap all data keys. Empty if it could.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for MetadKeys {
+    const NAME: &'static str = "MetadKeys";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MetadKeys".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MetadKeys".into()
+    }
+}
+/// The volume that a call has created, adopted or restored.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeCreated {
+    /// Volume id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+impl ::prost::Name for VolumeCreated {
+    const NAME: &'static str = "VolumeCreated";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeCreated".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeCreated".into()
     }
 }
 /// The part that a metad plays in the Raft group.
@@ -3258,6 +3155,29 @@ impl ::prost::Name for StartProcedureRequest {
         "/blockd.v1.StartProcedureRequest".into()
     }
 }
+/// Response of the `GrowDrive` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DriveGrowth {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// The capacity in bytes that the drive has now.
+    #[prost(uint64, tag = "2")]
+    pub capacity: u64,
+    /// The capacity in bytes that this call has added. It is 0 if the drive already used all of its device.
+    #[prost(uint64, tag = "3")]
+    pub added: u64,
+}
+impl ::prost::Name for DriveGrowth {
+    const NAME: &'static str = "DriveGrowth";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveGrowth".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveGrowth".into()
+    }
+}
 /// The subject of a `HostOrder`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3593,6 +3513,7 @@ impl ::prost::Name for BackupTail {
 /// One message of a backup stream. The stream consists of a head, the chunks, and a tail. `Restore` takes the
 /// stream without its head.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct BackupPart {
     /// Content of this stream message.
     #[prost(oneof = "backup_part::Part", tags = "1, 2, 3")]
@@ -3602,6 +3523,7 @@ pub struct BackupPart {
 pub mod backup_part {
     /// Content of this stream message.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[prost(skip_debug)]
     pub enum Part {
         /// The first message.
         #[prost(message, tag = "1")]
@@ -4032,6 +3954,7 @@ impl ::prost::Name for InitResponse {
 }
 /// Request of the `Join` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct JoinRequest {
     /// A join token that is not node-only.
     #[prost(string, tag = "1")]
@@ -4072,6 +3995,7 @@ impl ::prost::Name for JoinResponse {
 }
 /// Request of the `Enroll` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct EnrollRequest {
     /// The secret from the join token, 16 bytes.
     #[prost(bytes = "vec", tag = "1")]
@@ -4205,6 +4129,7 @@ impl ::prost::Name for InviteUserRequest {
 }
 /// Lets its holder choose a user's password, once.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct Invitation {
     /// The text to append to the address of any dashboard. It contains the secret.
     #[prost(string, tag = "1")]
@@ -4268,6 +4193,7 @@ impl ::prost::Name for LoginQuery {
 }
 /// Request for `SetPassword`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct SetPasswordRequest {
     /// The new password, of 12 to 256 characters.
     #[prost(string, tag = "1")]
@@ -4285,6 +4211,7 @@ impl ::prost::Name for SetPasswordRequest {
 }
 /// A new secret for an authenticator app.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct TotpOffer {
     /// The secret in Base32.
     #[prost(string, tag = "1")]
@@ -4305,6 +4232,7 @@ impl ::prost::Name for TotpOffer {
 }
 /// Request for `SetTotp`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct SetTotpRequest {
     /// The secret from `OfferTotp`. If empty, the second factor is removed.
     #[prost(string, tag = "1")]
@@ -4354,6 +4282,7 @@ impl ::prost::Name for OidcProvider {
 }
 /// Request for `SetOidc`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct SetOidcRequest {
     /// The settings. Required unless `remove` is true.
     #[prost(message, optional, tag = "1")]
@@ -4380,6 +4309,7 @@ impl ::prost::Name for SetOidcRequest {
 }
 /// Request for `SetHttpsCertificate`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct SetHttpsCertificateRequest {
     /// The certificate, followed by the intermediate ones, in PEM encoding.
     #[prost(string, tag = "1")]
@@ -4429,6 +4359,7 @@ impl ::prost::Name for LoginSettings {
 }
 /// The settings of the dashboard's login, with their secrets.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct EncodedSite {
     /// A `Site` of the crate `schema`, in postcard encoding.
     #[prost(bytes = "vec", tag = "1")]
@@ -4446,6 +4377,7 @@ impl ::prost::Name for EncodedSite {
 }
 /// Request for `LogIn`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct LogInRequest {
     /// User name.
     #[prost(string, tag = "1")]
@@ -4504,6 +4436,7 @@ impl ::prost::Name for LogInWithOidcRequest {
 }
 /// The result of a login.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct LoginStamp {
     /// The value for which the session stands. `CheckApiToken` accepts it as a digest.
     #[prost(bytes = "vec", tag = "1")]
@@ -4521,6 +4454,7 @@ impl ::prost::Name for LoginStamp {
 }
 /// Request of the `CheckApiToken` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct CheckApiTokenRequest {
     /// The SHA-256 digest of the token's secret.
     #[prost(bytes = "vec", tag = "1")]
@@ -4608,6 +4542,7 @@ impl ::prost::Name for TokenRequest {
 }
 /// Response of the `Token` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct TokenResponse {
     /// The join token. metad stores only a hash of its secret.
     #[prost(string, tag = "1")]
@@ -4906,6 +4841,7 @@ impl ::prost::Name for RevokeVolumeRequest {
 }
 /// Request of the `CreateApiToken` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct CreateApiTokenRequest {
     /// Token name.
     #[prost(string, tag = "1")]
@@ -5461,6 +5397,7 @@ impl ::prost::Name for FenceHostRequest {
 /// After losing a connection over TCP, it repeats all three with `resume`. A kernel device on a node instead continues
 /// with the same export name, as any local guest does.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct ClaimVolumeRequest {
     /// Volume name.
     #[prost(string, tag = "1")]
@@ -5766,6 +5703,7 @@ impl FreezeState {
 }
 /// A record.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct Record {
     /// Its key: at most 512 bytes of printable ASCII.
     #[prost(string, tag = "1")]
@@ -5833,6 +5771,7 @@ impl ::prost::Name for Records {
 }
 /// Request of the `CommitRecords` call. All of it takes effect, or nothing.
 #[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct CommitRecordsRequest {
     /// The version that each of these records must have, or 0 if it must not exist. Otherwise the call fails with E2810.
     #[prost(map = "string, uint64", tag = "1")]
@@ -5896,6 +5835,7 @@ impl ::prost::Name for RecordsCommitted {
 /// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
 /// cannot be cloned, and a snapshot of it must have a purpose among its marks. The hold also lasts through the trash.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct HoldChange {
     /// The volume's id. A new hold is refused while the volume is attached or published.
     #[prost(uint64, tag = "1")]
@@ -5969,6 +5909,7 @@ impl ::prost::Name for VolumeUse {
 }
 /// The settings of the nodes' read caches.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct CacheSettings {
     /// The limit on the memory of each node's cache, in bytes. 0 turns it off.
     #[prost(uint64, tag = "1")]
@@ -6045,6 +5986,7 @@ impl ::prost::Name for CacheStats {
 }
 /// Request of the `SubmitWork` call.
 #[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct SubmitWorkRequest {
     /// See `CommitRecordsRequest`.
     #[prost(map = "string, uint64", tag = "1")]
@@ -7168,23 +7110,6 @@ impl ::prost::Name for CreateVolumeRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.CreateVolumeRequest".into()
-    }
-}
-/// The volume that a call has created, adopted or restored.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeCreated {
-    /// Volume id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-}
-impl ::prost::Name for VolumeCreated {
-    const NAME: &'static str = "VolumeCreated";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeCreated".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeCreated".into()
     }
 }
 /// Request of the `CloneVolume` call.
@@ -8325,6 +8250,7 @@ impl ::prost::Name for ShutdownResponse {
 }
 /// Request of the `SetAlertTarget` call. It replaces all settings, so a stored secret never goes to another server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct SetAlertTargetRequest {
     /// Name of the target.
     #[prost(string, tag = "1")]
@@ -8628,6 +8554,7 @@ impl ::prost::Name for Repositories {
 }
 /// The key that encrypts the backups of the cluster's metadata, in addition to the key of their repository.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct MetadataKey {
     /// The key, as it is written in a key file.
     #[prost(string, tag = "1")]
@@ -8942,6 +8869,7 @@ impl ::prost::Name for Drill {
 }
 /// Everything that is needed to open a repository.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct RepositoryAccess {
     /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes mount.
     #[prost(string, tag = "1")]
@@ -8980,6 +8908,7 @@ impl ::prost::Name for RepositoryAccess {
 }
 /// An access key for S3.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct S3Credentials {
     /// Its id.
     #[prost(string, tag = "1")]
@@ -9049,6 +8978,7 @@ impl ::prost::Name for AddRepositoryRequest {
 }
 /// Request of the `SetRepository` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct SetRepositoryRequest {
     /// Name of the repository.
     #[prost(string, tag = "1")]
@@ -9623,6 +9553,827 @@ impl CoverageState {
         }
     }
 }
+/// A configuration file to apply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct ApplyConfigRequest {
+    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// Checks and lists the changes without making them.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
+    #[prost(bool, tag = "3")]
+    pub allow_moves: bool,
+    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
+    #[prost(bool, tag = "4")]
+    pub confirm: bool,
+}
+impl ::prost::Name for ApplyConfigRequest {
+    const NAME: &'static str = "ApplyConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ApplyConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ApplyConfigRequest".into()
+    }
+}
+/// The differences that were found between a configuration file and the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigChanges {
+    /// Whether the changes were only checked.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+    /// The changes, in the order in which they are made.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+}
+impl ::prost::Name for ConfigChanges {
+    const NAME: &'static str = "ConfigChanges";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChanges".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChanges".into()
+    }
+}
+/// One change, which is one call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigChange {
+    /// Whether the object is created or changed.
+    #[prost(enumeration = "ConfigAction", tag = "1")]
+    pub action: i32,
+    /// The kind of the object.
+    #[prost(enumeration = "ConfigKind", tag = "2")]
+    pub kind: i32,
+    /// Name of the object.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The line of its entry in the file, from 1.
+    #[prost(uint64, tag = "4")]
+    pub line: u64,
+    /// The values that change, such as `size 1GiB -> 2GiB`.
+    #[prost(string, repeated, tag = "5")]
+    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the change reduces the protection of data.
+    #[prost(bool, tag = "6")]
+    pub needs_confirmation: bool,
+    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
+    #[prost(bool, tag = "7")]
+    pub checked: bool,
+    /// The job that the change has started.
+    #[prost(uint64, optional, tag = "8")]
+    pub job: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ConfigChange {
+    const NAME: &'static str = "ConfigChange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChange".into()
+    }
+}
+/// Asks for the cluster's objects as a configuration file.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportConfigRequest {}
+impl ::prost::Name for ExportConfigRequest {
+    const NAME: &'static str = "ExportConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportConfigRequest".into()
+    }
+}
+/// A configuration file that describes the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportedConfig {
+    /// The text of the file, as YAML.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// The same contents as a JSON object.
+    #[prost(string, tag = "2")]
+    pub config: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ExportedConfig {
+    const NAME: &'static str = "ExportedConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportedConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportedConfig".into()
+    }
+}
+/// Request of the `ListMetads` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMetadsRequest {}
+impl ::prost::Name for ListMetadsRequest {
+    const NAME: &'static str = "ListMetadsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListMetadsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListMetadsRequest".into()
+    }
+}
+/// The enrolled metads.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Metads {
+    /// The voters and the standbys, by id.
+    #[prost(message, repeated, tag = "1")]
+    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
+}
+impl ::prost::Name for Metads {
+    const NAME: &'static str = "Metads";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Metads".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Metads".into()
+    }
+}
+/// Request of the `AddMetad` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddMetadRequest {
+    /// Id of an enrolled metad.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for AddMetadRequest {
+    const NAME: &'static str = "AddMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddMetadRequest".into()
+    }
+}
+/// Request of the `SetMetadAddresses` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetMetadAddressesRequest {
+    /// The id and the new address of each member that has moved.
+    #[prost(message, repeated, tag = "1")]
+    pub members: ::prost::alloc::vec::Vec<MetadMember>,
+}
+impl ::prost::Name for SetMetadAddressesRequest {
+    const NAME: &'static str = "SetMetadAddressesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetMetadAddressesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetMetadAddressesRequest".into()
+    }
+}
+/// Request of the `RemoveMetad` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveMetadRequest {
+    /// Id of the metad to remove.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// If true, the metad only leaves the Raft group and remains a standby.
+    #[prost(bool, tag = "130")]
+    pub demote: bool,
+}
+impl ::prost::Name for RemoveMetadRequest {
+    const NAME: &'static str = "RemoveMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemoveMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemoveMetadRequest".into()
+    }
+}
+/// The cluster settings.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Settings {
+    /// One entry per setting. docs/reference/configuration.md lists them.
+    #[prost(message, repeated, tag = "1")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+}
+impl ::prost::Name for Settings {
+    const NAME: &'static str = "Settings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Settings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Settings".into()
+    }
+}
+/// Request of the `GetConfig` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetConfigRequest {}
+impl ::prost::Name for GetConfigRequest {
+    const NAME: &'static str = "GetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GetConfigRequest".into()
+    }
+}
+/// Request of the `SetConfig` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetConfigRequest {
+    /// Name of the setting.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// New value, such as `20s` or `90`.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetConfigRequest {
+    const NAME: &'static str = "SetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetConfigRequest".into()
+    }
+}
+/// Request of the `ListEvents` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEventsRequest {
+    /// Return only events with a greater sequence number.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// Maximum number of events to return.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+impl ::prost::Name for ListEventsRequest {
+    const NAME: &'static str = "ListEventsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListEventsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListEventsRequest".into()
+    }
+}
+/// A range of the event log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Events {
+    /// The matching events.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+}
+impl ::prost::Name for Events {
+    const NAME: &'static str = "Events";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Events".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Events".into()
+    }
+}
+/// An entry of the cluster's event log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// Sequence number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Time on the leader's wall clock, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// How much attention it needs.
+    #[prost(enumeration = "Severity", tag = "303")]
+    pub severity: i32,
+    /// Type of the event.
+    #[prost(enumeration = "EventKind", tag = "304")]
+    pub kind: i32,
+    /// Human-readable description.
+    #[prost(string, tag = "5")]
+    pub text: ::prost::alloc::string::String,
+    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
+    #[prost(string, tag = "130")]
+    pub caller: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Event {
+    const NAME: &'static str = "Event";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Event".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Event".into()
+    }
+}
+/// Request of the `ListVersions` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListVersionsRequest {}
+impl ::prost::Name for ListVersionsRequest {
+    const NAME: &'static str = "ListVersionsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListVersionsRequest".into()
+    }
+}
+/// The cluster's feature level, and the daemons that determine it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Versions {
+    /// The feature level in force.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// Whether the setting `hold_level` is on.
+    #[prost(bool, tag = "2")]
+    pub hold: bool,
+    /// The highest level that all daemons with a known release support.
+    #[prost(uint32, tag = "3")]
+    pub supported: u32,
+    /// All metads, and all nodes that have ever registered.
+    #[prost(message, repeated, tag = "4")]
+    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
+}
+impl ::prost::Name for Versions {
+    const NAME: &'static str = "Versions";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Versions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Versions".into()
+    }
+}
+/// The release of one daemon.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DaemonVersion {
+    /// Its program.
+    #[prost(enumeration = "DaemonKind", tag = "301")]
+    pub kind: i32,
+    /// Node name or metad id.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the daemon is running and reachable.
+    #[prost(bool, tag = "3")]
+    pub up: bool,
+    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// The lowest feature level that the daemon supports.
+    #[prost(uint32, tag = "5")]
+    pub level_min: u32,
+    /// The highest feature level that the daemon supports.
+    #[prost(uint32, tag = "6")]
+    pub level_max: u32,
+}
+impl ::prost::Name for DaemonVersion {
+    const NAME: &'static str = "DaemonVersion";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DaemonVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DaemonVersion".into()
+    }
+}
+/// The effect of a change on its object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The object is new.
+    Create = 1,
+    /// The object exists already.
+    Change = 2,
+}
+impl ConfigAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
+            Self::Create => "CONFIG_ACTION_CREATE",
+            Self::Change => "CONFIG_ACTION_CHANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_ACTION_CREATE" => Some(Self::Create),
+            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
+            _ => None,
+        }
+    }
+}
+/// The kinds of objects in a configuration file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A pool of drives.
+    Pool = 1,
+    /// A snapshot policy.
+    Policy = 2,
+    /// A class.
+    Class = 3,
+    /// A project.
+    Project = 4,
+    /// A volume.
+    Volume = 5,
+    /// A storage tier.
+    Tier = 6,
+    /// The settings of the read caches.
+    Cache = 7,
+    /// A lifecycle rule.
+    Rule = 8,
+}
+impl ConfigKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
+            Self::Pool => "CONFIG_KIND_POOL",
+            Self::Policy => "CONFIG_KIND_POLICY",
+            Self::Class => "CONFIG_KIND_CLASS",
+            Self::Project => "CONFIG_KIND_PROJECT",
+            Self::Volume => "CONFIG_KIND_VOLUME",
+            Self::Tier => "CONFIG_KIND_TIER",
+            Self::Cache => "CONFIG_KIND_CACHE",
+            Self::Rule => "CONFIG_KIND_RULE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_KIND_POOL" => Some(Self::Pool),
+            "CONFIG_KIND_POLICY" => Some(Self::Policy),
+            "CONFIG_KIND_CLASS" => Some(Self::Class),
+            "CONFIG_KIND_PROJECT" => Some(Self::Project),
+            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
+            "CONFIG_KIND_TIER" => Some(Self::Tier),
+            "CONFIG_KIND_CACHE" => Some(Self::Cache),
+            "CONFIG_KIND_RULE" => Some(Self::Rule),
+            _ => None,
+        }
+    }
+}
+/// How much attention an event needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The event is part of normal operation.
+    Info = 1,
+    /// The event may need attention.
+    Warn = 2,
+    /// The event needs attention now.
+    Error = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Info => "SEVERITY_INFO",
+            Self::Warn => "SEVERITY_WARN",
+            Self::Error => "SEVERITY_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_INFO" => Some(Self::Info),
+            "SEVERITY_WARN" => Some(Self::Warn),
+            "SEVERITY_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+/// The program of a daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DaemonKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The storage daemon.
+    Blockd = 1,
+    /// The metadata daemon.
+    Metad = 2,
+}
+impl DaemonKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
+            Self::Blockd => "DAEMON_KIND_BLOCKD",
+            Self::Metad => "DAEMON_KIND_METAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
+            "DAEMON_KIND_METAD" => Some(Self::Metad),
+            _ => None,
+        }
+    }
+}
+/// Request of the `AttachVhostUser` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttachVhostUserRequest {
+    /// Name of the volume, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Serial number that the guest sees: at most 20 printable ASCII characters. If empty, it is derived from the name.
+    #[prost(string, tag = "2")]
+    pub serial: ::prost::alloc::string::String,
+    /// Whether the guest can only read. A snapshot is always read-only.
+    #[prost(bool, tag = "3")]
+    pub read_only: bool,
+}
+impl ::prost::Name for AttachVhostUserRequest {
+    const NAME: &'static str = "AttachVhostUserRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AttachVhostUserRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AttachVhostUserRequest".into()
+    }
+}
+/// A vhost-user-blk socket.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VhostUserExport {
+    /// Name of the volume, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Path of the socket.
+    #[prost(string, tag = "2")]
+    pub socket: ::prost::alloc::string::String,
+    /// Serial number that the guest sees.
+    #[prost(string, tag = "3")]
+    pub serial: ::prost::alloc::string::String,
+    /// Whether the guest can only read.
+    #[prost(bool, tag = "4")]
+    pub read_only: bool,
+    /// The state of the socket.
+    #[prost(enumeration = "SocketState", tag = "305")]
+    pub state: i32,
+    /// Why the socket is not listening, or why the latest connection was refused or closed. May be empty.
+    #[prost(string, tag = "6")]
+    pub last_error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for VhostUserExport {
+    const NAME: &'static str = "VhostUserExport";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VhostUserExport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VhostUserExport".into()
+    }
+}
+/// Request of the `DetachVhostUser` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DetachVhostUserRequest {
+    /// Name of the volume, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Whether to disconnect a hypervisor that is using the socket.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+impl ::prost::Name for DetachVhostUserRequest {
+    const NAME: &'static str = "DetachVhostUserRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DetachVhostUserRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DetachVhostUserRequest".into()
+    }
+}
+/// Confirms that the socket was removed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DetachVhostUserResponse {}
+impl ::prost::Name for DetachVhostUserResponse {
+    const NAME: &'static str = "DetachVhostUserResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DetachVhostUserResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DetachVhostUserResponse".into()
+    }
+}
+/// Request of the `ForgetGuests` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetGuestsRequest {
+    /// The name under which the guests opened the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ForgetGuestsRequest {
+    const NAME: &'static str = "ForgetGuestsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ForgetGuestsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ForgetGuestsRequest".into()
+    }
+}
+/// Confirms that the guests were forgotten.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetGuestsResponse {}
+impl ::prost::Name for ForgetGuestsResponse {
+    const NAME: &'static str = "ForgetGuestsResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ForgetGuestsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ForgetGuestsResponse".into()
+    }
+}
+/// Request of the `ListVhostUser` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListVhostUserRequest {}
+impl ::prost::Name for ListVhostUserRequest {
+    const NAME: &'static str = "ListVhostUserRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListVhostUserRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListVhostUserRequest".into()
+    }
+}
+/// The vhost-user-blk sockets of a node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VhostUserExports {
+    /// One entry per socket.
+    #[prost(message, repeated, tag = "1")]
+    pub exports: ::prost::alloc::vec::Vec<VhostUserExport>,
+}
+impl ::prost::Name for VhostUserExports {
+    const NAME: &'static str = "VhostUserExports";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VhostUserExports".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VhostUserExports".into()
+    }
+}
+/// Request of the `OpenMapping` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenMappingRequest {
+    /// A random number that identifies the kernel device for as long as it exists.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Name of the volume, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+}
+impl ::prost::Name for OpenMappingRequest {
+    const NAME: &'static str = "OpenMappingRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.OpenMappingRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.OpenMappingRequest".into()
+    }
+}
+/// The state of the volume behind a kernel block device.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MappingState {
+    /// Size in bytes.
+    #[prost(uint64, tag = "1")]
+    pub size: u64,
+    /// True for a snapshot.
+    #[prost(bool, tag = "2")]
+    pub read_only: bool,
+    /// Whether the volume has changed behind the device. All requests then fail, permanently.
+    #[prost(bool, tag = "3")]
+    pub fenced: bool,
+    /// Process id of blockd, which ublk needs to start or recover a device.
+    #[prost(uint32, tag = "4")]
+    pub pid: u32,
+    /// Path of the node's Unix socket for NBD clients.
+    #[prost(string, tag = "5")]
+    pub nbd_socket: ::prost::alloc::string::String,
+}
+impl ::prost::Name for MappingState {
+    const NAME: &'static str = "MappingState";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MappingState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MappingState".into()
+    }
+}
+/// Request of the `ServeUblk` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServeUblkRequest {
+    /// The id from `OpenMapping`.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The number of the ublk device.
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+    /// The depth of the device's queue, from 1 to 4096.
+    #[prost(uint32, tag = "3")]
+    pub queue_depth: u32,
+}
+impl ::prost::Name for ServeUblkRequest {
+    const NAME: &'static str = "ServeUblkRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ServeUblkRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ServeUblkRequest".into()
+    }
+}
+/// Confirms that blockd has queued the fetch commands.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServeUblkResponse {}
+impl ::prost::Name for ServeUblkResponse {
+    const NAME: &'static str = "ServeUblkResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ServeUblkResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ServeUblkResponse".into()
+    }
+}
+/// Request of the `CloseMapping` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseMappingRequest {
+    /// The id from `OpenMapping`.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+impl ::prost::Name for CloseMappingRequest {
+    const NAME: &'static str = "CloseMappingRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CloseMappingRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CloseMappingRequest".into()
+    }
+}
+/// Confirms that the volume is closed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseMappingResponse {}
+impl ::prost::Name for CloseMappingResponse {
+    const NAME: &'static str = "CloseMappingResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CloseMappingResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CloseMappingResponse".into()
+    }
+}
 /// Totals of one kind of operation over some period.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationTotals {
@@ -10003,29 +10754,6 @@ impl ::prost::Name for GrowthOrder {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.GrowthOrder".into()
-    }
-}
-/// Response of the `GrowDrive` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DriveGrowth {
-    /// Drive id.
-    #[prost(uint64, tag = "1")]
-    pub drive: u64,
-    /// The capacity in bytes that the drive has now.
-    #[prost(uint64, tag = "2")]
-    pub capacity: u64,
-    /// The capacity in bytes that this call has added. It is 0 if the drive already used all of its device.
-    #[prost(uint64, tag = "3")]
-    pub added: u64,
-}
-impl ::prost::Name for DriveGrowth {
-    const NAME: &'static str = "DriveGrowth";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DriveGrowth".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DriveGrowth".into()
     }
 }
 /// Request of the `Examine` call. The nodes always report their problems.
@@ -11122,1639 +11850,174 @@ impl Health {
         }
     }
 }
-/// A list of standbys.
+/// Request of the `ListKeys` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeysRequest {}
+impl ::prost::Name for ListKeysRequest {
+    const NAME: &'static str = "ListKeysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListKeysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListKeysRequest".into()
+    }
+}
+/// The data keys, and whether the metads can unwrap them.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Standbys {
-    /// The standbys, by name.
+pub struct Keys {
+    /// The stored keys and the missing ones, by id.
     #[prost(message, repeated, tag = "1")]
-    pub standbys: ::prost::alloc::vec::Vec<Standby>,
-    /// How the standbys of each repository are kept current.
+    pub keys: ::prost::alloc::vec::Vec<DataKey>,
+    /// The key file of each metad, as of this call.
     #[prost(message, repeated, tag = "2")]
-    pub sources: ::prost::alloc::vec::Vec<StandbySource>,
+    pub metads: ::prost::alloc::vec::Vec<MetadKeys>,
 }
-impl ::prost::Name for Standbys {
-    const NAME: &'static str = "Standbys";
+impl ::prost::Name for Keys {
+    const NAME: &'static str = "Keys";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standbys".into()
+        "blockd.v1.Keys".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standbys".into()
+        "/blockd.v1.Keys".into()
     }
 }
-/// A volume that follows the backups of another cluster.
+/// The data key of a volume, without its secret.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Standby {
-    /// Name of the volume.
+pub struct DataKey {
+    /// Its id, 16 hexadecimal digits.
     #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The repository with those backups.
+    pub id: ::prost::alloc::string::String,
+    /// The wrapping key, such as `file:3fa9c2d1e07b5a64` or `vault:transit/blockd:v2`. Empty if the data key is missing.
     #[prost(string, tag = "2")]
-    pub repository: ::prost::alloc::string::String,
-    /// Its state.
-    #[prost(enumeration = "StandbyState", tag = "3")]
-    pub state: i32,
-    /// The age of its data in milliseconds. Before the first update, the time since it was added.
-    #[prost(uint64, tag = "4")]
-    pub lag_ms: u64,
-    /// The lag above which the cluster warns.
-    #[prost(uint64, tag = "5")]
-    pub max_lag_ms: u64,
-    /// The id of the backup that it holds.
-    #[prost(string, optional, tag = "6")]
-    pub backup: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the cluster that made that backup.
-    #[prost(string, optional, tag = "7")]
-    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
-    /// Why the latest update failed, if it did.
-    #[prost(string, optional, tag = "8")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the other cluster took the snapshot of that backup.
-    #[prost(uint64, optional, tag = "9")]
-    pub taken_ms: ::core::option::Option<u64>,
-    /// When the standby had that backup completely.
-    #[prost(uint64, optional, tag = "10")]
-    pub synced_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Standby {
-    const NAME: &'static str = "Standby";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standby".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standby".into()
-    }
-}
-/// How the standbys of one repository are kept current.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StandbySource {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// A new volume in the repository gets a standby if its name matches one of these.
-    #[prost(string, repeated, tag = "2")]
-    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The volumes that get none, because their standby was removed or promoted.
+    pub wrapping_key: ::prost::alloc::string::String,
+    /// The volume that the key belongs to, and the clones that inherit blocks from that volume.
     #[prost(string, repeated, tag = "3")]
-    pub excluded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How often the repository is checked for new backups.
-    #[prost(uint64, tag = "4")]
-    pub interval_ms: u64,
+    pub needed_by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-impl ::prost::Name for StandbySource {
-    const NAME: &'static str = "StandbySource";
+impl ::prost::Name for DataKey {
+    const NAME: &'static str = "DataKey";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StandbySource".into()
+        "blockd.v1.DataKey".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StandbySource".into()
+        "/blockd.v1.DataKey".into()
     }
 }
-/// Request of the `AddStandbys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddStandbysRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// Names of volumes, or patterns with `*` and `?`.
-    #[prost(string, repeated, tag = "2")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
-    /// The call is refused if it selects any other existing volume.
-    #[prost(string, repeated, tag = "3")]
-    pub replace: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The lag above which the cluster warns. The default is 45 minutes.
-    #[prost(uint64, optional, tag = "4")]
-    pub max_lag_ms: ::core::option::Option<u64>,
-    /// How often the repository is checked for new backups. The default is a minute.
-    #[prost(uint64, optional, tag = "5")]
-    pub interval_ms: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AddStandbysRequest {
-    const NAME: &'static str = "AddStandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddStandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddStandbysRequest".into()
-    }
-}
-/// Request of the `SyncStandbys` and `RemoveStandbys` calls.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for StandbysRequest {
-    const NAME: &'static str = "StandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StandbysRequest".into()
-    }
-}
-/// Request of the `PromoteStandbys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PromoteStandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether to do without the repository. The other cluster then remains the owner of the backups.
-    #[prost(bool, tag = "2")]
-    pub offline: bool,
-    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
-    #[prost(bool, tag = "3")]
-    pub latest: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for PromoteStandbysRequest {
-    const NAME: &'static str = "PromoteStandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PromoteStandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PromoteStandbysRequest".into()
-    }
-}
-/// A list of tiers.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tiers {
-    /// The tiers that have been set up, from hot to cold.
-    #[prost(message, repeated, tag = "1")]
-    pub tiers: ::prost::alloc::vec::Vec<Tier>,
-}
-impl ::prost::Name for Tiers {
-    const NAME: &'static str = "Tiers";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tiers".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tiers".into()
-    }
-}
-/// A tier and its contents.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tier {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Its pool, or for the cold tier, its repository.
-    #[prost(string, tag = "2")]
-    pub location: ::prost::alloc::string::String,
-    /// Number of its volumes.
-    #[prost(uint64, tag = "3")]
-    pub volumes: u64,
-    /// The data of those volumes, counting one copy.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// The limit on that data.
-    #[prost(uint64, optional, tag = "5")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The price of 10^9 bytes for one month.
-    #[prost(double, tag = "6")]
-    pub cost_per_gb: f64,
-    /// The price of its data for one month.
-    #[prost(double, tag = "7")]
-    pub cost_per_month: f64,
-}
-impl ::prost::Name for Tier {
-    const NAME: &'static str = "Tier";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tier".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tier".into()
-    }
-}
-/// The tiers of the volumes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeTiers {
-    /// The volumes, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub volumes: ::prost::alloc::vec::Vec<VolumeTier>,
-}
-impl ::prost::Name for VolumeTiers {
-    const NAME: &'static str = "VolumeTiers";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeTiers".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeTiers".into()
-    }
-}
-/// The tier of one volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeTier {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Its tier, unless its pool belongs to none.
-    #[prost(enumeration = "TierLevel", tag = "2")]
-    pub tier: i32,
-    /// Its pool.
-    #[prost(string, tag = "3")]
-    pub pool: ::prost::alloc::string::String,
-    /// The space that one copy occupies, or had occupied before the volume went cold.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// The state of its cold copy, if it has one.
-    #[prost(enumeration = "ColdState", tag = "5")]
-    pub cold_state: i32,
-    /// When a guest last attached or detached, in Unix milliseconds.
-    #[prost(uint64, tag = "6")]
-    pub last_used_ms: u64,
-    /// Whether it is attached now.
-    #[prost(bool, tag = "7")]
-    pub attached: bool,
-}
-impl ::prost::Name for VolumeTier {
-    const NAME: &'static str = "VolumeTier";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeTier".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeTier".into()
-    }
-}
-/// Request of the `SetTier` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetTierRequest {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Its pool, or for the cold tier, its repository. A new tier needs this.
-    #[prost(string, optional, tag = "2")]
-    pub location: ::core::option::Option<::prost::alloc::string::String>,
-    /// The amount of data above which no volume is moved into the tier, or 0 for no limit.
-    #[prost(uint64, optional, tag = "3")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The price of 10^9 bytes for one month.
-    #[prost(double, optional, tag = "4")]
-    pub cost_per_gb: ::core::option::Option<f64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetTierRequest {
-    const NAME: &'static str = "SetTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetTierRequest".into()
-    }
-}
-/// Request of the `UnsetTier` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UnsetTierRequest {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for UnsetTierRequest {
-    const NAME: &'static str = "UnsetTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.UnsetTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.UnsetTierRequest".into()
-    }
-}
-/// Request of the `MoveToTier` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MoveToTierRequest {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its new tier.
-    #[prost(enumeration = "TierLevel", tag = "2")]
-    pub tier: i32,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for MoveToTierRequest {
-    const NAME: &'static str = "MoveToTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MoveToTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MoveToTierRequest".into()
-    }
-}
-/// Request of the `RecallVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecallVolumeRequest {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether to restore nothing. The volume keeps what it holds locally, and its backups are unpinned.
-    #[prost(bool, tag = "2")]
-    pub abandon: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether to leave out the snapshots whose backups are damaged, instead of failing.
-    #[prost(bool, tag = "4")]
-    pub skip_damaged: bool,
-}
-impl ::prost::Name for RecallVolumeRequest {
-    const NAME: &'static str = "RecallVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecallVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecallVolumeRequest".into()
-    }
-}
-/// A list of lifecycle rules.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecycleRules {
-    /// The rules, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub rules: ::prost::alloc::vec::Vec<LifecycleRule>,
-}
-impl ::prost::Name for LifecycleRules {
-    const NAME: &'static str = "LifecycleRules";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleRules".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleRules".into()
-    }
-}
-/// A rule that moves or deletes the objects which meet all its conditions.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecycleRule {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its action. If several rules select an object, the one that goes furthest wins.
-    #[prost(enumeration = "LifecycleAction", tag = "2")]
-    pub action: i32,
-    /// Whether it is applied.
-    #[prost(bool, tag = "3")]
-    pub enabled: bool,
-    /// Whether it selects snapshots instead of volumes.
-    #[prost(bool, tag = "4")]
-    pub snapshots: bool,
-    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
-    #[prost(string, optional, tag = "5")]
-    pub pattern: ::core::option::Option<::prost::alloc::string::String>,
-    /// The conditions on the object's labels.
-    #[prost(string, optional, tag = "6")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
-    /// The tier in which a volume must be.
-    #[prost(enumeration = "TierLevel", tag = "7")]
-    pub from: i32,
-    /// The least time since a volume was used, or since a snapshot was taken.
-    #[prost(uint64, optional, tag = "8")]
-    pub min_age_ms: ::core::option::Option<u64>,
-    /// The least space that one replica of a volume occupies, or the least size of a snapshot.
-    #[prost(uint64, optional, tag = "9")]
-    pub min_bytes: ::core::option::Option<u64>,
-    /// A volume must have been attached less often than this per day.
-    #[prost(double, optional, tag = "10")]
-    pub max_accesses_per_day: ::core::option::Option<f64>,
-}
-impl ::prost::Name for LifecycleRule {
-    const NAME: &'static str = "LifecycleRule";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleRule".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleRule".into()
-    }
-}
-/// Request of the `SetLifecycleRule` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetLifecycleRuleRequest {
-    /// The rule.
-    #[prost(message, optional, tag = "1")]
-    pub rule: ::core::option::Option<LifecycleRule>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetLifecycleRuleRequest {
-    const NAME: &'static str = "SetLifecycleRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetLifecycleRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetLifecycleRuleRequest".into()
-    }
-}
-/// Request of the `EnableLifecycleRule` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnableLifecycleRuleRequest {
-    /// Name of the rule.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether it is to be applied.
-    #[prost(bool, tag = "2")]
-    pub enabled: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for EnableLifecycleRuleRequest {
-    const NAME: &'static str = "EnableLifecycleRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EnableLifecycleRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EnableLifecycleRuleRequest".into()
-    }
-}
-/// Request of the `PlanLifecycle` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PlanLifecycleRequest {
-    /// Evaluate only this rule, even if it is disabled.
-    #[prost(string, optional, tag = "1")]
-    pub rule: ::core::option::Option<::prost::alloc::string::String>,
-    /// Evaluate the rules as if this time had passed without any use.
-    #[prost(uint64, tag = "2")]
-    pub later_ms: u64,
-}
-impl ::prost::Name for PlanLifecycleRequest {
-    const NAME: &'static str = "PlanLifecycleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PlanLifecycleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PlanLifecycleRequest".into()
-    }
-}
-/// The steps that the lifecycle rules require.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecyclePlan {
-    /// The steps.
-    #[prost(message, repeated, tag = "1")]
-    pub steps: ::prost::alloc::vec::Vec<LifecycleStep>,
-}
-impl ::prost::Name for LifecyclePlan {
-    const NAME: &'static str = "LifecyclePlan";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecyclePlan".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecyclePlan".into()
-    }
-}
-/// The action that a rule requires for one object.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LifecycleStep {
-    /// `VOLUME` or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub object: ::prost::alloc::string::String,
-    /// The id of the volume.
-    #[prost(uint64, tag = "2")]
-    pub volume_id: u64,
-    /// Name of the rule.
-    #[prost(string, tag = "3")]
-    pub rule: ::prost::alloc::string::String,
-    /// The action.
-    #[prost(enumeration = "LifecycleAction", tag = "4")]
-    pub action: i32,
-    /// The object's age, in the sense of the rule.
-    #[prost(uint64, tag = "5")]
-    pub age_ms: u64,
-    /// The object's size, in the sense of the rule.
-    #[prost(uint64, tag = "6")]
-    pub bytes: u64,
-    /// Why the step is not taken, if it is not.
-    #[prost(string, optional, tag = "7")]
-    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for LifecycleStep {
-    const NAME: &'static str = "LifecycleStep";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleStep".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleStep".into()
-    }
-}
-/// The settings of all read caches.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheConfig {
-    /// The limit on the memory of each cache. 0 turns the caches off.
-    #[prost(uint64, tag = "1")]
-    pub max_bytes: u64,
-    /// The limit on the number of entries in each cache.
-    #[prost(uint64, tag = "2")]
-    pub max_entries: u64,
-    /// The limit on the age of an entry.
-    #[prost(uint64, tag = "3")]
-    pub ttl_ms: u64,
-    /// Whether entries in memory are compressed with LZ4.
-    #[prost(bool, tag = "4")]
-    pub compress: bool,
-    /// The most bytes that are fetched ahead of a sequential reader.
-    #[prost(uint64, tag = "5")]
-    pub read_ahead_bytes: u64,
-    /// The Redis servers through which the caches share entries, as `host:port`.
-    #[prost(string, repeated, tag = "6")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for CacheConfig {
-    const NAME: &'static str = "CacheConfig";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheConfig".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheConfig".into()
-    }
-}
-/// Request of the `SetCache` call. The settings that it omits keep their values.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetCacheRequest {
-    /// The limit on the memory of each cache: 0, or at least 1 MiB.
-    #[prost(uint64, optional, tag = "1")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The limit on the number of entries in each cache.
-    #[prost(uint64, optional, tag = "2")]
-    pub max_entries: ::core::option::Option<u64>,
-    /// The limit on the age of an entry, at least a second.
-    #[prost(uint64, optional, tag = "3")]
-    pub ttl_ms: ::core::option::Option<u64>,
-    /// Whether entries in memory are compressed with LZ4.
-    #[prost(bool, optional, tag = "4")]
-    pub compress: ::core::option::Option<bool>,
-    /// The most bytes that are fetched ahead of a sequential reader, up to 16 MiB.
-    #[prost(uint64, optional, tag = "5")]
-    pub read_ahead_bytes: ::core::option::Option<u64>,
-    /// The Redis servers, as `host:port`.
-    #[prost(string, repeated, tag = "6")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Their password, or the empty string for none.
-    #[prost(string, optional, tag = "7")]
-    pub redis_password: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether to stop using Redis, and to forget its password and the key of its entries.
-    #[prost(bool, tag = "8")]
-    pub no_redis: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "9")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetCacheRequest {
-    const NAME: &'static str = "SetCacheRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetCacheRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetCacheRequest".into()
-    }
-}
-/// Request of the `DeleteByRule` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteByRuleRequest {
-    /// Name of the rule.
-    #[prost(string, tag = "1")]
-    pub rule: ::prost::alloc::string::String,
-    /// `VOLUME` or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "2")]
-    pub object: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeleteByRuleRequest {
-    const NAME: &'static str = "DeleteByRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeleteByRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeleteByRuleRequest".into()
-    }
-}
-/// The state of a standby.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum StandbyState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Its data is within the allowed lag.
-    Current = 1,
-    /// Its data is older than the allowed lag.
-    Lagging = 2,
-    /// It has not received a backup yet.
-    Waiting = 3,
-    /// A newer backup is being copied into it.
-    Updating = 4,
-    /// Its latest update has failed.
-    Failed = 5,
-    /// It is becoming an ordinary volume.
-    Promoting = 6,
-}
-impl StandbyState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
-            Self::Current => "STANDBY_STATE_CURRENT",
-            Self::Lagging => "STANDBY_STATE_LAGGING",
-            Self::Waiting => "STANDBY_STATE_WAITING",
-            Self::Updating => "STANDBY_STATE_UPDATING",
-            Self::Failed => "STANDBY_STATE_FAILED",
-            Self::Promoting => "STANDBY_STATE_PROMOTING",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "STANDBY_STATE_CURRENT" => Some(Self::Current),
-            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
-            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
-            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
-            "STANDBY_STATE_FAILED" => Some(Self::Failed),
-            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
-            _ => None,
-        }
-    }
-}
-/// A tier of storage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TierLevel {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The pool for volumes in active use.
-    Hot = 1,
-    /// A cheaper pool.
-    Warm = 2,
-    /// A backup repository.
-    Cold = 3,
-}
-impl TierLevel {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
-            Self::Hot => "TIER_LEVEL_HOT",
-            Self::Warm => "TIER_LEVEL_WARM",
-            Self::Cold => "TIER_LEVEL_COLD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
-            "TIER_LEVEL_HOT" => Some(Self::Hot),
-            "TIER_LEVEL_WARM" => Some(Self::Warm),
-            "TIER_LEVEL_COLD" => Some(Self::Cold),
-            _ => None,
-        }
-    }
-}
-/// Where the data of a volume with a cold copy is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ColdState {
-    /// The volume has no cold copy.
-    Unspecified = 0,
-    /// The cold copy is being made. All local data is intact.
-    Archiving = 1,
-    /// The cold copy is verified, and the local data is being freed.
-    Freeing = 2,
-    /// Only the repository has the data.
-    Cold = 3,
-    /// The cold copy is being restored.
-    Recalling = 4,
-    /// After a loss of metadata, a guest has used the volume although its data is in the repository.
-    Conflict = 5,
-}
-impl ColdState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "COLD_STATE_UNSPECIFIED",
-            Self::Archiving => "COLD_STATE_ARCHIVING",
-            Self::Freeing => "COLD_STATE_FREEING",
-            Self::Cold => "COLD_STATE_COLD",
-            Self::Recalling => "COLD_STATE_RECALLING",
-            Self::Conflict => "COLD_STATE_CONFLICT",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "COLD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "COLD_STATE_ARCHIVING" => Some(Self::Archiving),
-            "COLD_STATE_FREEING" => Some(Self::Freeing),
-            "COLD_STATE_COLD" => Some(Self::Cold),
-            "COLD_STATE_RECALLING" => Some(Self::Recalling),
-            "COLD_STATE_CONFLICT" => Some(Self::Conflict),
-            _ => None,
-        }
-    }
-}
-/// The action of a lifecycle rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum LifecycleAction {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Moves a volume to the hot tier.
-    MoveToHot = 1,
-    /// Moves a volume to the warm tier.
-    MoveToWarm = 2,
-    /// Moves a volume or a snapshot to the cold tier.
-    MoveToCold = 3,
-    /// Moves a volume to the trash, or deletes a snapshot.
-    Delete = 4,
-}
-impl LifecycleAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "LIFECYCLE_ACTION_UNSPECIFIED",
-            Self::MoveToHot => "LIFECYCLE_ACTION_MOVE_TO_HOT",
-            Self::MoveToWarm => "LIFECYCLE_ACTION_MOVE_TO_WARM",
-            Self::MoveToCold => "LIFECYCLE_ACTION_MOVE_TO_COLD",
-            Self::Delete => "LIFECYCLE_ACTION_DELETE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "LIFECYCLE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "LIFECYCLE_ACTION_MOVE_TO_HOT" => Some(Self::MoveToHot),
-            "LIFECYCLE_ACTION_MOVE_TO_WARM" => Some(Self::MoveToWarm),
-            "LIFECYCLE_ACTION_MOVE_TO_COLD" => Some(Self::MoveToCold),
-            "LIFECYCLE_ACTION_DELETE" => Some(Self::Delete),
-            _ => None,
-        }
-    }
-}
-/// A configuration file to apply.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApplyConfigRequest {
-    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
-    #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// Checks and lists the changes without making them.
-    #[prost(bool, tag = "2")]
-    pub dry_run: bool,
-    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
-    #[prost(bool, tag = "3")]
-    pub allow_moves: bool,
-    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
-    #[prost(bool, tag = "4")]
-    pub confirm: bool,
-}
-impl ::prost::Name for ApplyConfigRequest {
-    const NAME: &'static str = "ApplyConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ApplyConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ApplyConfigRequest".into()
-    }
-}
-/// The differences that were found between a configuration file and the cluster.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ConfigChanges {
-    /// Whether the changes were only checked.
+/// Request of the `RotateKeys` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RotateKeysRequest {
+    /// If true, a key service is not asked to create a new version of its key first.
     #[prost(bool, tag = "1")]
-    pub dry_run: bool,
-    /// The changes, in the order in which they are made.
-    #[prost(message, repeated, tag = "2")]
-    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+    pub rewrap_only: bool,
 }
-impl ::prost::Name for ConfigChanges {
-    const NAME: &'static str = "ConfigChanges";
+impl ::prost::Name for RotateKeysRequest {
+    const NAME: &'static str = "RotateKeysRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChanges".into()
+        "blockd.v1.RotateKeysRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChanges".into()
+        "/blockd.v1.RotateKeysRequest".into()
     }
 }
-/// One change, which is one call.
+/// Response of the `RotateKeys` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfigChange {
-    /// Whether the object is created or changed.
-    #[prost(enumeration = "ConfigAction", tag = "1")]
-    pub action: i32,
-    /// The kind of the object.
-    #[prost(enumeration = "ConfigKind", tag = "2")]
-    pub kind: i32,
-    /// Name of the object.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// The line of its entry in the file, from 1.
-    #[prost(uint64, tag = "4")]
-    pub line: u64,
-    /// The values that change, such as `size 1GiB -> 2GiB`.
-    #[prost(string, repeated, tag = "5")]
-    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether the change reduces the protection of data.
-    #[prost(bool, tag = "6")]
-    pub needs_confirmation: bool,
-    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
-    #[prost(bool, tag = "7")]
-    pub checked: bool,
-    /// The job that the change has started.
-    #[prost(uint64, optional, tag = "8")]
-    pub job: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ConfigChange {
-    const NAME: &'static str = "ConfigChange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChange".into()
-    }
-}
-/// Asks for the cluster's objects as a configuration file.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportConfigRequest {}
-impl ::prost::Name for ExportConfigRequest {
-    const NAME: &'static str = "ExportConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportConfigRequest".into()
-    }
-}
-/// A configuration file that describes the cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportedConfig {
-    /// The text of the file, as YAML.
+pub struct KeysRotated {
+    /// The wrapping key that all data keys now have.
     #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// The same contents as a JSON object.
-    #[prost(string, tag = "2")]
-    pub config: ::prost::alloc::string::String,
+    pub wrapping_key: ::prost::alloc::string::String,
+    /// Number of data keys that had another one.
+    #[prost(uint64, tag = "2")]
+    pub rewrapped: u64,
+    /// Those other wrapping keys.
+    #[prost(string, repeated, tag = "3")]
+    pub replaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-impl ::prost::Name for ExportedConfig {
-    const NAME: &'static str = "ExportedConfig";
+impl ::prost::Name for KeysRotated {
+    const NAME: &'static str = "KeysRotated";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportedConfig".into()
+        "blockd.v1.KeysRotated".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportedConfig".into()
+        "/blockd.v1.KeysRotated".into()
     }
 }
-/// Request of the `ListMetads` call.
+/// Request of the `ExportKeys` call.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListMetadsRequest {}
-impl ::prost::Name for ListMetadsRequest {
-    const NAME: &'static str = "ListMetadsRequest";
+pub struct ExportKeysRequest {}
+impl ::prost::Name for ExportKeysRequest {
+    const NAME: &'static str = "ExportKeysRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListMetadsRequest".into()
+        "blockd.v1.ExportKeysRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListMetadsRequest".into()
+        "/blockd.v1.ExportKeysRequest".into()
     }
 }
-/// The enrolled metads.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Metads {
-    /// The voters and the standbys, by id.
-    #[prost(message, repeated, tag = "1")]
-    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
-}
-impl ::prost::Name for Metads {
-    const NAME: &'static str = "Metads";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Metads".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Metads".into()
-    }
-}
-/// Request of the `AddMetad` call.
+/// A file with wrapped data keys. It is the response of `ExportKeys` and the request of `ImportKeys`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddMetadRequest {
-    /// Id of an enrolled metad.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-}
-impl ::prost::Name for AddMetadRequest {
-    const NAME: &'static str = "AddMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddMetadRequest".into()
-    }
-}
-/// Request of the `SetMetadAddresses` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetMetadAddressesRequest {
-    /// The id and the new address of each member that has moved.
-    #[prost(message, repeated, tag = "1")]
-    pub members: ::prost::alloc::vec::Vec<MetadMember>,
-}
-impl ::prost::Name for SetMetadAddressesRequest {
-    const NAME: &'static str = "SetMetadAddressesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetMetadAddressesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetMetadAddressesRequest".into()
-    }
-}
-/// Request of the `RemoveMetad` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveMetadRequest {
-    /// Id of the metad to remove.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// If true, the metad only leaves the Raft group and remains a standby.
-    #[prost(bool, tag = "130")]
-    pub demote: bool,
-}
-impl ::prost::Name for RemoveMetadRequest {
-    const NAME: &'static str = "RemoveMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RemoveMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RemoveMetadRequest".into()
-    }
-}
-/// The cluster settings.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Settings {
-    /// One entry per setting. docs/reference/configuration.md lists them.
-    #[prost(message, repeated, tag = "1")]
-    pub settings: ::prost::alloc::vec::Vec<Setting>,
-}
-impl ::prost::Name for Settings {
-    const NAME: &'static str = "Settings";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Settings".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Settings".into()
-    }
-}
-/// Request of the `GetConfig` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetConfigRequest {}
-impl ::prost::Name for GetConfigRequest {
-    const NAME: &'static str = "GetConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GetConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GetConfigRequest".into()
-    }
-}
-/// Request of the `SetConfig` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetConfigRequest {
-    /// Name of the setting.
+#[prost(skip_debug)]
+pub struct KeyExport {
+    /// The contents of the file.
     #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// New value, such as `20s` or `90`.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
+    pub text: ::prost::alloc::string::String,
+    /// Number of keys in it. `ImportKeys` ignores this field.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+}
+impl ::prost::Name for KeyExport {
+    const NAME: &'static str = "KeyExport";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KeyExport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KeyExport".into()
+    }
+}
+/// Response of the `ImportKeys` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeysImported {
+    /// Number of keys in the file.
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    /// Number of those that the cluster did not have.
+    #[prost(uint64, tag = "2")]
+    pub added: u64,
+}
+impl ::prost::Name for KeysImported {
+    const NAME: &'static str = "KeysImported";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KeysImported".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KeysImported".into()
+    }
+}
+/// Request of the `EraseKey` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseKeyRequest {
+    /// The key's id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
 }
-impl ::prost::Name for SetConfigRequest {
-    const NAME: &'static str = "SetConfigRequest";
+impl ::prost::Name for EraseKeyRequest {
+    const NAME: &'static str = "EraseKeyRequest";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetConfigRequest".into()
+        "blockd.v1.EraseKeyRequest".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetConfigRequest".into()
-    }
-}
-/// Request of the `ListEvents` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListEventsRequest {
-    /// Return only events with a greater sequence number.
-    #[prost(uint64, tag = "1")]
-    pub after: u64,
-    /// Maximum number of events to return.
-    #[prost(uint32, tag = "2")]
-    pub limit: u32,
-}
-impl ::prost::Name for ListEventsRequest {
-    const NAME: &'static str = "ListEventsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListEventsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListEventsRequest".into()
-    }
-}
-/// A range of the event log.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Events {
-    /// The matching events.
-    #[prost(message, repeated, tag = "1")]
-    pub events: ::prost::alloc::vec::Vec<Event>,
-}
-impl ::prost::Name for Events {
-    const NAME: &'static str = "Events";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Events".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Events".into()
-    }
-}
-/// An entry of the cluster's event log.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Event {
-    /// Sequence number.
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// Time on the leader's wall clock, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub time_ms: u64,
-    /// How much attention it needs.
-    #[prost(enumeration = "Severity", tag = "303")]
-    pub severity: i32,
-    /// Type of the event.
-    #[prost(enumeration = "EventKind", tag = "304")]
-    pub kind: i32,
-    /// Human-readable description.
-    #[prost(string, tag = "5")]
-    pub text: ::prost::alloc::string::String,
-    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
-    #[prost(string, tag = "130")]
-    pub caller: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Event {
-    const NAME: &'static str = "Event";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Event".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Event".into()
-    }
-}
-/// Request of the `ListVersions` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListVersionsRequest {}
-impl ::prost::Name for ListVersionsRequest {
-    const NAME: &'static str = "ListVersionsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListVersionsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListVersionsRequest".into()
-    }
-}
-/// The cluster's feature level, and the daemons that determine it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Versions {
-    /// The feature level in force.
-    #[prost(uint32, tag = "1")]
-    pub level: u32,
-    /// Whether the setting `hold_level` is on.
-    #[prost(bool, tag = "2")]
-    pub hold: bool,
-    /// The highest level that all daemons with a known release support.
-    #[prost(uint32, tag = "3")]
-    pub supported: u32,
-    /// All metads, and all nodes that have ever registered.
-    #[prost(message, repeated, tag = "4")]
-    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
-}
-impl ::prost::Name for Versions {
-    const NAME: &'static str = "Versions";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Versions".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Versions".into()
-    }
-}
-/// The release of one daemon.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DaemonVersion {
-    /// Its program.
-    #[prost(enumeration = "DaemonKind", tag = "301")]
-    pub kind: i32,
-    /// Node name or metad id.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether the daemon is running and reachable.
-    #[prost(bool, tag = "3")]
-    pub up: bool,
-    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
-    #[prost(string, tag = "4")]
-    pub version: ::prost::alloc::string::String,
-    /// The lowest feature level that the daemon supports.
-    #[prost(uint32, tag = "5")]
-    pub level_min: u32,
-    /// The highest feature level that the daemon supports.
-    #[prost(uint32, tag = "6")]
-    pub level_max: u32,
-}
-impl ::prost::Name for DaemonVersion {
-    const NAME: &'static str = "DaemonVersion";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DaemonVersion".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DaemonVersion".into()
-    }
-}
-/// The effect of a change on its object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigAction {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The object is new.
-    Create = 1,
-    /// The object exists already.
-    Change = 2,
-}
-impl ConfigAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
-            Self::Create => "CONFIG_ACTION_CREATE",
-            Self::Change => "CONFIG_ACTION_CHANGE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_ACTION_CREATE" => Some(Self::Create),
-            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
-            _ => None,
-        }
-    }
-}
-/// The kinds of objects in a configuration file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// A pool of drives.
-    Pool = 1,
-    /// A snapshot policy.
-    Policy = 2,
-    /// A class.
-    Class = 3,
-    /// A project.
-    Project = 4,
-    /// A volume.
-    Volume = 5,
-    /// A storage tier.
-    Tier = 6,
-    /// The settings of the read caches.
-    Cache = 7,
-    /// A lifecycle rule.
-    Rule = 8,
-}
-impl ConfigKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
-            Self::Pool => "CONFIG_KIND_POOL",
-            Self::Policy => "CONFIG_KIND_POLICY",
-            Self::Class => "CONFIG_KIND_CLASS",
-            Self::Project => "CONFIG_KIND_PROJECT",
-            Self::Volume => "CONFIG_KIND_VOLUME",
-            Self::Tier => "CONFIG_KIND_TIER",
-            Self::Cache => "CONFIG_KIND_CACHE",
-            Self::Rule => "CONFIG_KIND_RULE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_KIND_POOL" => Some(Self::Pool),
-            "CONFIG_KIND_POLICY" => Some(Self::Policy),
-            "CONFIG_KIND_CLASS" => Some(Self::Class),
-            "CONFIG_KIND_PROJECT" => Some(Self::Project),
-            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
-            "CONFIG_KIND_TIER" => Some(Self::Tier),
-            "CONFIG_KIND_CACHE" => Some(Self::Cache),
-            "CONFIG_KIND_RULE" => Some(Self::Rule),
-            _ => None,
-        }
-    }
-}
-/// How much attention an event needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Severity {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The event is part of normal operation.
-    Info = 1,
-    /// The event may need attention.
-    Warn = 2,
-    /// The event needs attention now.
-    Error = 3,
-}
-impl Severity {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "SEVERITY_UNSPECIFIED",
-            Self::Info => "SEVERITY_INFO",
-            Self::Warn => "SEVERITY_WARN",
-            Self::Error => "SEVERITY_ERROR",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
-            "SEVERITY_INFO" => Some(Self::Info),
-            "SEVERITY_WARN" => Some(Self::Warn),
-            "SEVERITY_ERROR" => Some(Self::Error),
-            _ => None,
-        }
-    }
-}
-/// The program of a daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum DaemonKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The storage daemon.
-    Blockd = 1,
-    /// The metadata daemon.
-    Metad = 2,
-}
-impl DaemonKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
-            Self::Blockd => "DAEMON_KIND_BLOCKD",
-            Self::Metad => "DAEMON_KIND_METAD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
-            "DAEMON_KIND_METAD" => Some(Self::Metad),
-            _ => None,
-        }
-    }
-}
-/// Request of the `AttachVhostUser` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AttachVhostUserRequest {
-    /// Name of the volume, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Serial number that the guest sees: at most 20 printable ASCII characters. If empty, it is derived from the name.
-    #[prost(string, tag = "2")]
-    pub serial: ::prost::alloc::string::String,
-    /// Whether the guest can only read. A snapshot is always read-only.
-    #[prost(bool, tag = "3")]
-    pub read_only: bool,
-}
-impl ::prost::Name for AttachVhostUserRequest {
-    const NAME: &'static str = "AttachVhostUserRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AttachVhostUserRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AttachVhostUserRequest".into()
-    }
-}
-/// A vhost-user-blk socket.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VhostUserExport {
-    /// Name of the volume, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Path of the socket.
-    #[prost(string, tag = "2")]
-    pub socket: ::prost::alloc::string::String,
-    /// Serial number that the guest sees.
-    #[prost(string, tag = "3")]
-    pub serial: ::prost::alloc::string::String,
-    /// Whether the guest can only read.
-    #[prost(bool, tag = "4")]
-    pub read_only: bool,
-    /// The state of the socket.
-    #[prost(enumeration = "SocketState", tag = "305")]
-    pub state: i32,
-    /// Why the socket is not listening, or why the latest connection was refused or closed. May be empty.
-    #[prost(string, tag = "6")]
-    pub last_error: ::prost::alloc::string::String,
-}
-impl ::prost::Name for VhostUserExport {
-    const NAME: &'static str = "VhostUserExport";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VhostUserExport".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VhostUserExport".into()
-    }
-}
-/// Request of the `DetachVhostUser` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DetachVhostUserRequest {
-    /// Name of the volume, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Whether to disconnect a hypervisor that is using the socket.
-    #[prost(bool, tag = "2")]
-    pub force: bool,
-}
-impl ::prost::Name for DetachVhostUserRequest {
-    const NAME: &'static str = "DetachVhostUserRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DetachVhostUserRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DetachVhostUserRequest".into()
-    }
-}
-/// Confirms that the socket was removed.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DetachVhostUserResponse {}
-impl ::prost::Name for DetachVhostUserResponse {
-    const NAME: &'static str = "DetachVhostUserResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DetachVhostUserResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DetachVhostUserResponse".into()
-    }
-}
-/// Request of the `ForgetGuests` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForgetGuestsRequest {
-    /// The name under which the guests opened the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ForgetGuestsRequest {
-    const NAME: &'static str = "ForgetGuestsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ForgetGuestsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ForgetGuestsRequest".into()
-    }
-}
-/// Confirms that the guests were forgotten.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForgetGuestsResponse {}
-impl ::prost::Name for ForgetGuestsResponse {
-    const NAME: &'static str = "ForgetGuestsResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ForgetGuestsResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ForgetGuestsResponse".into()
-    }
-}
-/// Request of the `ListVhostUser` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListVhostUserRequest {}
-impl ::prost::Name for ListVhostUserRequest {
-    const NAME: &'static str = "ListVhostUserRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListVhostUserRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListVhostUserRequest".into()
-    }
-}
-/// The vhost-user-blk sockets of a node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VhostUserExports {
-    /// One entry per socket.
-    #[prost(message, repeated, tag = "1")]
-    pub exports: ::prost::alloc::vec::Vec<VhostUserExport>,
-}
-impl ::prost::Name for VhostUserExports {
-    const NAME: &'static str = "VhostUserExports";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VhostUserExports".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VhostUserExports".into()
-    }
-}
-/// Request of the `OpenMapping` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OpenMappingRequest {
-    /// A random number that identifies the kernel device for as long as it exists.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Name of the volume, or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-}
-impl ::prost::Name for OpenMappingRequest {
-    const NAME: &'static str = "OpenMappingRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.OpenMappingRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.OpenMappingRequest".into()
-    }
-}
-/// The state of the volume behind a kernel block device.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MappingState {
-    /// Size in bytes.
-    #[prost(uint64, tag = "1")]
-    pub size: u64,
-    /// True for a snapshot.
-    #[prost(bool, tag = "2")]
-    pub read_only: bool,
-    /// Whether the volume has changed behind the device. All requests then fail, permanently.
-    #[prost(bool, tag = "3")]
-    pub fenced: bool,
-    /// Process id of blockd, which ublk needs to start or recover a device.
-    #[prost(uint32, tag = "4")]
-    pub pid: u32,
-    /// Path of the node's Unix socket for NBD clients.
-    #[prost(string, tag = "5")]
-    pub nbd_socket: ::prost::alloc::string::String,
-}
-impl ::prost::Name for MappingState {
-    const NAME: &'static str = "MappingState";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MappingState".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MappingState".into()
-    }
-}
-/// Request of the `ServeUblk` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ServeUblkRequest {
-    /// The id from `OpenMapping`.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// The number of the ublk device.
-    #[prost(uint32, tag = "2")]
-    pub index: u32,
-    /// The depth of the device's queue, from 1 to 4096.
-    #[prost(uint32, tag = "3")]
-    pub queue_depth: u32,
-}
-impl ::prost::Name for ServeUblkRequest {
-    const NAME: &'static str = "ServeUblkRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ServeUblkRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ServeUblkRequest".into()
-    }
-}
-/// Confirms that blockd has queued the fetch commands.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ServeUblkResponse {}
-impl ::prost::Name for ServeUblkResponse {
-    const NAME: &'static str = "ServeUblkResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ServeUblkResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ServeUblkResponse".into()
-    }
-}
-/// Request of the `CloseMapping` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CloseMappingRequest {
-    /// The id from `OpenMapping`.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-}
-impl ::prost::Name for CloseMappingRequest {
-    const NAME: &'static str = "CloseMappingRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CloseMappingRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CloseMappingRequest".into()
-    }
-}
-/// Confirms that the volume is closed.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CloseMappingResponse {}
-impl ::prost::Name for CloseMappingResponse {
-    const NAME: &'static str = "CloseMappingResponse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CloseMappingResponse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CloseMappingResponse".into()
+        "/blockd.v1.EraseKeyRequest".into()
     }
 }
 /// Request of the `ShowOverview` call.
@@ -13696,7 +12959,853 @@ impl ::prost::Name for SnapshotPart {
         "/blockd.v1.SnapshotPart".into()
     }
 }
+/// A list of standbys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Standbys {
+    /// The standbys, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub standbys: ::prost::alloc::vec::Vec<Standby>,
+    /// How the standbys of each repository are kept current.
+    #[prost(message, repeated, tag = "2")]
+    pub sources: ::prost::alloc::vec::Vec<StandbySource>,
+}
+impl ::prost::Name for Standbys {
+    const NAME: &'static str = "Standbys";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standbys".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standbys".into()
+    }
+}
+/// A volume that follows the backups of another cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Standby {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The repository with those backups.
+    #[prost(string, tag = "2")]
+    pub repository: ::prost::alloc::string::String,
+    /// Its state.
+    #[prost(enumeration = "StandbyState", tag = "3")]
+    pub state: i32,
+    /// The age of its data in milliseconds. Before the first update, the time since it was added.
+    #[prost(uint64, tag = "4")]
+    pub lag_ms: u64,
+    /// The lag above which the cluster warns.
+    #[prost(uint64, tag = "5")]
+    pub max_lag_ms: u64,
+    /// The id of the backup that it holds.
+    #[prost(string, optional, tag = "6")]
+    pub backup: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the cluster that made that backup.
+    #[prost(string, optional, tag = "7")]
+    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why the latest update failed, if it did.
+    #[prost(string, optional, tag = "8")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the other cluster took the snapshot of that backup.
+    #[prost(uint64, optional, tag = "9")]
+    pub taken_ms: ::core::option::Option<u64>,
+    /// When the standby had that backup completely.
+    #[prost(uint64, optional, tag = "10")]
+    pub synced_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Standby {
+    const NAME: &'static str = "Standby";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standby".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standby".into()
+    }
+}
+/// How the standbys of one repository are kept current.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbySource {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// A new volume in the repository gets a standby if its name matches one of these.
+    #[prost(string, repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes that get none, because their standby was removed or promoted.
+    #[prost(string, repeated, tag = "3")]
+    pub excluded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How often the repository is checked for new backups.
+    #[prost(uint64, tag = "4")]
+    pub interval_ms: u64,
+}
+impl ::prost::Name for StandbySource {
+    const NAME: &'static str = "StandbySource";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbySource".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbySource".into()
+    }
+}
+/// Request of the `AddStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddStandbysRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// Names of volumes, or patterns with `*` and `?`.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
+    /// The call is refused if it selects any other existing volume.
+    #[prost(string, repeated, tag = "3")]
+    pub replace: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The lag above which the cluster warns. The default is 45 minutes.
+    #[prost(uint64, optional, tag = "4")]
+    pub max_lag_ms: ::core::option::Option<u64>,
+    /// How often the repository is checked for new backups. The default is a minute.
+    #[prost(uint64, optional, tag = "5")]
+    pub interval_ms: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AddStandbysRequest {
+    const NAME: &'static str = "AddStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddStandbysRequest".into()
+    }
+}
+/// Request of the `SyncStandbys` and `RemoveStandbys` calls.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StandbysRequest {
+    const NAME: &'static str = "StandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbysRequest".into()
+    }
+}
+/// Request of the `PromoteStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteStandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether to do without the repository. The other cluster then remains the owner of the backups.
+    #[prost(bool, tag = "2")]
+    pub offline: bool,
+    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
+    #[prost(bool, tag = "3")]
+    pub latest: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for PromoteStandbysRequest {
+    const NAME: &'static str = "PromoteStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PromoteStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PromoteStandbysRequest".into()
+    }
+}
+/// A list of tiers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tiers {
+    /// The tiers that have been set up, from hot to cold.
+    #[prost(message, repeated, tag = "1")]
+    pub tiers: ::prost::alloc::vec::Vec<Tier>,
+}
+impl ::prost::Name for Tiers {
+    const NAME: &'static str = "Tiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tiers".into()
+    }
+}
+/// A tier and its contents.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tier {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository.
+    #[prost(string, tag = "2")]
+    pub location: ::prost::alloc::string::String,
+    /// Number of its volumes.
+    #[prost(uint64, tag = "3")]
+    pub volumes: u64,
+    /// The data of those volumes, counting one copy.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The limit on that data.
+    #[prost(uint64, optional, tag = "5")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, tag = "6")]
+    pub cost_per_gb: f64,
+    /// The price of its data for one month.
+    #[prost(double, tag = "7")]
+    pub cost_per_month: f64,
+}
+impl ::prost::Name for Tier {
+    const NAME: &'static str = "Tier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tier".into()
+    }
+}
+/// The tiers of the volumes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeTiers {
+    /// The volumes, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeTier>,
+}
+impl ::prost::Name for VolumeTiers {
+    const NAME: &'static str = "VolumeTiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTiers".into()
+    }
+}
+/// The tier of one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeTier {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Its tier, unless its pool belongs to none.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Its pool.
+    #[prost(string, tag = "3")]
+    pub pool: ::prost::alloc::string::String,
+    /// The space that one copy occupies, or had occupied before the volume went cold.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The state of its cold copy, if it has one.
+    #[prost(enumeration = "ColdState", tag = "5")]
+    pub cold_state: i32,
+    /// When a guest last attached or detached, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub last_used_ms: u64,
+    /// Whether it is attached now.
+    #[prost(bool, tag = "7")]
+    pub attached: bool,
+}
+impl ::prost::Name for VolumeTier {
+    const NAME: &'static str = "VolumeTier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTier".into()
+    }
+}
+/// Request of the `SetTier` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository. A new tier needs this.
+    #[prost(string, optional, tag = "2")]
+    pub location: ::core::option::Option<::prost::alloc::string::String>,
+    /// The amount of data above which no volume is moved into the tier, or 0 for no limit.
+    #[prost(uint64, optional, tag = "3")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, optional, tag = "4")]
+    pub cost_per_gb: ::core::option::Option<f64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetTierRequest {
+    const NAME: &'static str = "SetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetTierRequest".into()
+    }
+}
+/// Request of the `UnsetTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnsetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for UnsetTierRequest {
+    const NAME: &'static str = "UnsetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.UnsetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.UnsetTierRequest".into()
+    }
+}
+/// Request of the `MoveToTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveToTierRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its new tier.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for MoveToTierRequest {
+    const NAME: &'static str = "MoveToTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MoveToTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MoveToTierRequest".into()
+    }
+}
+/// Request of the `RecallVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecallVolumeRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether to restore nothing. The volume keeps what it holds locally, and its backups are unpinned.
+    #[prost(bool, tag = "2")]
+    pub abandon: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether to leave out the snapshots whose backups are damaged, instead of failing.
+    #[prost(bool, tag = "4")]
+    pub skip_damaged: bool,
+}
+impl ::prost::Name for RecallVolumeRequest {
+    const NAME: &'static str = "RecallVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecallVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecallVolumeRequest".into()
+    }
+}
+/// A list of lifecycle rules.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRules {
+    /// The rules, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<LifecycleRule>,
+}
+impl ::prost::Name for LifecycleRules {
+    const NAME: &'static str = "LifecycleRules";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRules".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRules".into()
+    }
+}
+/// A rule that moves or deletes the objects which meet all its conditions.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRule {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its action. If several rules select an object, the one that goes furthest wins.
+    #[prost(enumeration = "LifecycleAction", tag = "2")]
+    pub action: i32,
+    /// Whether it is applied.
+    #[prost(bool, tag = "3")]
+    pub enabled: bool,
+    /// Whether it selects snapshots instead of volumes.
+    #[prost(bool, tag = "4")]
+    pub snapshots: bool,
+    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
+    #[prost(string, optional, tag = "5")]
+    pub pattern: ::core::option::Option<::prost::alloc::string::String>,
+    /// The conditions on the object's labels.
+    #[prost(string, optional, tag = "6")]
+    pub selector: ::core::option::Option<::prost::alloc::string::String>,
+    /// The tier in which a volume must be.
+    #[prost(enumeration = "TierLevel", tag = "7")]
+    pub from: i32,
+    /// The least time since a volume was used, or since a snapshot was taken.
+    #[prost(uint64, optional, tag = "8")]
+    pub min_age_ms: ::core::option::Option<u64>,
+    /// The least space that one replica of a volume occupies, or the least size of a snapshot.
+    #[prost(uint64, optional, tag = "9")]
+    pub min_bytes: ::core::option::Option<u64>,
+    /// A volume must have been attached less often than this per day.
+    #[prost(double, optional, tag = "10")]
+    pub max_accesses_per_day: ::core::option::Option<f64>,
+}
+impl ::prost::Name for LifecycleRule {
+    const NAME: &'static str = "LifecycleRule";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRule".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRule".into()
+    }
+}
+/// Request of the `SetLifecycleRule` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetLifecycleRuleRequest {
+    /// The rule.
+    #[prost(message, optional, tag = "1")]
+    pub rule: ::core::option::Option<LifecycleRule>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetLifecycleRuleRequest {
+    const NAME: &'static str = "SetLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `EnableLifecycleRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnableLifecycleRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether it is to be applied.
+    #[prost(bool, tag = "2")]
+    pub enabled: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for EnableLifecycleRuleRequest {
+    const NAME: &'static str = "EnableLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `PlanLifecycle` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanLifecycleRequest {
+    /// Evaluate only this rule, even if it is disabled.
+    #[prost(string, optional, tag = "1")]
+    pub rule: ::core::option::Option<::prost::alloc::string::String>,
+    /// Evaluate the rules as if this time had passed without any use.
+    #[prost(uint64, tag = "2")]
+    pub later_ms: u64,
+}
+impl ::prost::Name for PlanLifecycleRequest {
+    const NAME: &'static str = "PlanLifecycleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanLifecycleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanLifecycleRequest".into()
+    }
+}
+/// The steps that the lifecycle rules require.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecyclePlan {
+    /// The steps.
+    #[prost(message, repeated, tag = "1")]
+    pub steps: ::prost::alloc::vec::Vec<LifecycleStep>,
+}
+impl ::prost::Name for LifecyclePlan {
+    const NAME: &'static str = "LifecyclePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecyclePlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecyclePlan".into()
+    }
+}
+/// The action that a rule requires for one object.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LifecycleStep {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub object: ::prost::alloc::string::String,
+    /// The id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume_id: u64,
+    /// Name of the rule.
+    #[prost(string, tag = "3")]
+    pub rule: ::prost::alloc::string::String,
+    /// The action.
+    #[prost(enumeration = "LifecycleAction", tag = "4")]
+    pub action: i32,
+    /// The object's age, in the sense of the rule.
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+    /// The object's size, in the sense of the rule.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// Why the step is not taken, if it is not.
+    #[prost(string, optional, tag = "7")]
+    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for LifecycleStep {
+    const NAME: &'static str = "LifecycleStep";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleStep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleStep".into()
+    }
+}
+/// The settings of all read caches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheConfig {
+    /// The limit on the memory of each cache. 0 turns the caches off.
+    #[prost(uint64, tag = "1")]
+    pub max_bytes: u64,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, tag = "2")]
+    pub max_entries: u64,
+    /// The limit on the age of an entry.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// The most bytes that are fetched ahead of a sequential reader.
+    #[prost(uint64, tag = "5")]
+    pub read_ahead_bytes: u64,
+    /// The Redis servers through which the caches share entries, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for CacheConfig {
+    const NAME: &'static str = "CacheConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheConfig".into()
+    }
+}
+/// Request of the `SetCache` call. The settings that it omits keep their values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct SetCacheRequest {
+    /// The limit on the memory of each cache: 0, or at least 1 MiB.
+    #[prost(uint64, optional, tag = "1")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, optional, tag = "2")]
+    pub max_entries: ::core::option::Option<u64>,
+    /// The limit on the age of an entry, at least a second.
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, optional, tag = "4")]
+    pub compress: ::core::option::Option<bool>,
+    /// The most bytes that are fetched ahead of a sequential reader, up to 16 MiB.
+    #[prost(uint64, optional, tag = "5")]
+    pub read_ahead_bytes: ::core::option::Option<u64>,
+    /// The Redis servers, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Their password, or the empty string for none.
+    #[prost(string, optional, tag = "7")]
+    pub redis_password: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether to stop using Redis, and to forget its password and the key of its entries.
+    #[prost(bool, tag = "8")]
+    pub no_redis: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "9")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetCacheRequest {
+    const NAME: &'static str = "SetCacheRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetCacheRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetCacheRequest".into()
+    }
+}
+/// Request of the `DeleteByRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteByRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub rule: ::prost::alloc::string::String,
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub object: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeleteByRuleRequest {
+    const NAME: &'static str = "DeleteByRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeleteByRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeleteByRuleRequest".into()
+    }
+}
+/// The state of a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StandbyState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Its data is within the allowed lag.
+    Current = 1,
+    /// Its data is older than the allowed lag.
+    Lagging = 2,
+    /// It has not received a backup yet.
+    Waiting = 3,
+    /// A newer backup is being copied into it.
+    Updating = 4,
+    /// Its latest update has failed.
+    Failed = 5,
+    /// It is becoming an ordinary volume.
+    Promoting = 6,
+}
+impl StandbyState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
+            Self::Current => "STANDBY_STATE_CURRENT",
+            Self::Lagging => "STANDBY_STATE_LAGGING",
+            Self::Waiting => "STANDBY_STATE_WAITING",
+            Self::Updating => "STANDBY_STATE_UPDATING",
+            Self::Failed => "STANDBY_STATE_FAILED",
+            Self::Promoting => "STANDBY_STATE_PROMOTING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STANDBY_STATE_CURRENT" => Some(Self::Current),
+            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
+            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
+            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
+            "STANDBY_STATE_FAILED" => Some(Self::Failed),
+            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
+            _ => None,
+        }
+    }
+}
+/// A tier of storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TierLevel {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The pool for volumes in active use.
+    Hot = 1,
+    /// A cheaper pool.
+    Warm = 2,
+    /// A backup repository.
+    Cold = 3,
+}
+impl TierLevel {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
+            Self::Hot => "TIER_LEVEL_HOT",
+            Self::Warm => "TIER_LEVEL_WARM",
+            Self::Cold => "TIER_LEVEL_COLD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
+            "TIER_LEVEL_HOT" => Some(Self::Hot),
+            "TIER_LEVEL_WARM" => Some(Self::Warm),
+            "TIER_LEVEL_COLD" => Some(Self::Cold),
+            _ => None,
+        }
+    }
+}
+/// Where the data of a volume with a cold copy is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ColdState {
+    /// The volume has no cold copy.
+    Unspecified = 0,
+    /// The cold copy is being made. All local data is intact.
+    Archiving = 1,
+    /// The cold copy is verified, and the local data is being freed.
+    Freeing = 2,
+    /// Only the repository has the data.
+    Cold = 3,
+    /// The cold copy is being restored.
+    Recalling = 4,
+    /// After a loss of metadata, a guest has used the volume although its data is in the repository.
+    Conflict = 5,
+}
+impl ColdState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COLD_STATE_UNSPECIFIED",
+            Self::Archiving => "COLD_STATE_ARCHIVING",
+            Self::Freeing => "COLD_STATE_FREEING",
+            Self::Cold => "COLD_STATE_COLD",
+            Self::Recalling => "COLD_STATE_RECALLING",
+            Self::Conflict => "COLD_STATE_CONFLICT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COLD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "COLD_STATE_ARCHIVING" => Some(Self::Archiving),
+            "COLD_STATE_FREEING" => Some(Self::Freeing),
+            "COLD_STATE_COLD" => Some(Self::Cold),
+            "COLD_STATE_RECALLING" => Some(Self::Recalling),
+            "COLD_STATE_CONFLICT" => Some(Self::Conflict),
+            _ => None,
+        }
+    }
+}
+/// The action of a lifecycle rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LifecycleAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Moves a volume to the hot tier.
+    MoveToHot = 1,
+    /// Moves a volume to the warm tier.
+    MoveToWarm = 2,
+    /// Moves a volume or a snapshot to the cold tier.
+    MoveToCold = 3,
+    /// Moves a volume to the trash, or deletes a snapshot.
+    Delete = 4,
+}
+impl LifecycleAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LIFECYCLE_ACTION_UNSPECIFIED",
+            Self::MoveToHot => "LIFECYCLE_ACTION_MOVE_TO_HOT",
+            Self::MoveToWarm => "LIFECYCLE_ACTION_MOVE_TO_WARM",
+            Self::MoveToCold => "LIFECYCLE_ACTION_MOVE_TO_COLD",
+            Self::Delete => "LIFECYCLE_ACTION_DELETE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LIFECYCLE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "LIFECYCLE_ACTION_MOVE_TO_HOT" => Some(Self::MoveToHot),
+            "LIFECYCLE_ACTION_MOVE_TO_WARM" => Some(Self::MoveToWarm),
+            "LIFECYCLE_ACTION_MOVE_TO_COLD" => Some(Self::MoveToCold),
+            "LIFECYCLE_ACTION_DELETE" => Some(Self::Delete),
+            _ => None,
+        }
+    }
+}
+redacted!(BackupPart);
+redacted!(JoinRequest);
+redacted!(EnrollRequest);
+redacted!(Invitation);
+redacted!(SetPasswordRequest);
+redacted!(TotpOffer);
+redacted!(SetTotpRequest);
+redacted!(SetOidcRequest);
+redacted!(SetHttpsCertificateRequest);
+redacted!(EncodedSite);
+redacted!(LogInRequest);
+redacted!(LoginStamp);
+redacted!(CheckApiTokenRequest);
+redacted!(TokenResponse);
+redacted!(CreateApiTokenRequest);
+redacted!(ClaimVolumeRequest);
+redacted!(Record);
+redacted!(CommitRecordsRequest);
+redacted!(HoldChange);
+redacted!(CacheSettings);
+redacted!(SubmitWorkRequest);
+redacted!(SetAlertTargetRequest);
+redacted!(MetadataKey);
+redacted!(RepositoryAccess);
+redacted!(S3Credentials);
+redacted!(SetRepositoryRequest);
+redacted!(ApplyConfigRequest);
+redacted!(KeyExport);
+redacted!(SetCacheRequest);
 words!(Callers);
+words!(ObjectType);
 words!(MetadRole);
 words!(Media);
 words!(FailureDomain);
@@ -13723,20 +13832,20 @@ words!(ReplicaState);
 words!(WaitFor);
 words!(AlertKind);
 words!(CoverageState);
+words!(ConfigAction);
+words!(ConfigKind);
+words!(Severity);
+words!(DaemonKind);
 words!(Area);
 words!(Grade);
 words!(RepairKind);
 words!(Operation);
 words!(Stage);
 words!(Health);
+words!(HistoryRange);
+words!(VolumeOrder);
+words!(VolumeFilter);
 words!(StandbyState);
 words!(TierLevel);
 words!(ColdState);
 words!(LifecycleAction);
-words!(ConfigAction);
-words!(ConfigKind);
-words!(Severity);
-words!(DaemonKind);
-words!(HistoryRange);
-words!(VolumeOrder);
-words!(VolumeFilter);

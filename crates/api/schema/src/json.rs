@@ -51,7 +51,7 @@ fn write_entry(entry: &Value) -> Option<(String, Json)> {
     Some((key, if object.len() == 1 { object.into_values().next()? } else { object.into() }))
 }
 
-fn write_value(field: &Field, value: &Value) -> Json {
+pub(crate) fn write_value(field: &Field, value: &Value) -> Json {
     match value {
         Value::U64(number) if field.json.hex => format!("{number:016x}").into(),
         Value::U64(number) if !field.json.prefix.is_empty() => {

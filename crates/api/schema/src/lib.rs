@@ -5,7 +5,7 @@
 //!
 //! | File | Caller and server | Purpose |
 //! | --- | --- | --- |
-//! | `cluster.proto` | Clients to metad | All administrative calls. Their messages are in a file for each feature, such as `volumes.proto` |
+//! | `cluster.proto` | Clients to metad | The metads, settings and events. Each feature has a file with its own service, such as `volumes.proto` |
 //! | `monitor.proto` | HTTP clients to metad | The overview, the history and searches |
 //! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates. Also the messages for users and logins |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
@@ -34,6 +34,7 @@ pub mod properties;
 pub mod publication;
 pub mod reflect;
 pub mod refusal;
+pub mod request;
 pub mod roles;
 pub mod selector;
 pub mod telemetry;
@@ -62,6 +63,37 @@ macro_rules! words {
             }
         }
     };
+}
+
+/// Implements `Debug` for a generated message that has a secret field.
+macro_rules! redacted {
+    ($name:ident) => {
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                write!(f, "{}({})", stringify!($name), crate::request::without_secrets(self))
+            }
+        }
+    };
+}
+
+/// Defines the marker of an administrative call.
+macro_rules! method {
+    ($name:ident, $request:ident, $response:ident) => {
+        #[doc = concat!("The call `", stringify!($name), "`.")]
+        #[derive(Clone, Copy, Debug)]
+        pub struct $name;
+
+        impl crate::calls::Method for $name {
+            type Request = crate::v1::$request;
+            type Response = crate::v1::$response;
+            const NAME: &'static str = stringify!($name);
+        }
+    };
+}
+
+/// A [marker](calls::Method) for each administrative call.
+pub mod rpc {
+    include!("../generated/rpc.rs");
 }
 
 /// The generated messages and enums of the package `blockd.v1`.

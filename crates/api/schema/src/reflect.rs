@@ -1,6 +1,6 @@
 //! The descriptors of the `.proto` files, with the options of `options.proto` already parsed.
 
-use crate::v1::JsonOptions;
+use crate::v1::{JsonOptions, ObjectType};
 use prost_reflect::{DescriptorPool, FieldDescriptor, Value};
 pub use prost_reflect::{DynamicMessage, EnumDescriptor, Kind, MessageDescriptor};
 use std::collections::HashMap;
@@ -15,6 +15,11 @@ pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 pub(crate) fn option(options: &DynamicMessage, name: &str) -> Value {
     let extension = POOL.get_extension_by_name(&format!("blockd.v1.{name}")).expect("the option is defined");
     options.get_extension(&extension).into_owned()
+}
+
+/// Returns whether the Boolean option `name` is set.
+pub(crate) fn flag(options: &DynamicMessage, name: &str) -> bool {
+    option(options, name).as_bool() == Some(true)
 }
 
 /// Returns the descriptor of a generated message.
@@ -40,6 +45,10 @@ pub struct Field {
     pub key: String,
     /// How its value appears in JSON.
     pub json: JsonOptions,
+    /// The kind of object that it names in a request.
+    pub object: ObjectType,
+    /// Whether its value must stay out of logs.
+    pub is_secret: bool,
 }
 
 impl Field {
@@ -53,6 +62,11 @@ impl Field {
                 .as_message()
                 .and_then(|json| json.transcode_to().ok())
                 .unwrap_or_default(),
+            object: option(&options, "object")
+                .as_enum_number()
+                .and_then(|number| number.try_into().ok())
+                .unwrap_or_default(),
+            is_secret: flag(&options, "secret"),
             descriptor,
         }
     }

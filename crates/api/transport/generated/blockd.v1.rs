@@ -1,4 +1,1622 @@
 /// Generated client implementations.
+pub mod cluster_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Manages the metads, the settings and the event log. The following holds for every administrative service.
+    ///
+    /// Every metad serves this API, but only the leader handles requests unless a call states otherwise. The
+    /// others return UNAVAILABLE with `ErrorDetail.leader` set. Reads are linearizable. Most requests that change
+    /// state carry a request id, which makes it safe to retry them.
+    /// On its local socket, a metad forwards requests to the leader instead. Over TCP, the client needs the
+    /// certificate of a metad or of a user. The option `callers` says which roles may make each call.
+    ///
+    /// A `Watch` call sends a message at once, soon after a change, and at least every two seconds. Its stream ends with an
+    /// error if the leader changes or the caller loses its access. The client then calls it again.
+    ///
+    /// Every call that changes state can be a dry run. If the request has the header `blockd-dry-run`, metad changes
+    /// nothing, and returns either the call's real error or ABORTED with that header set to `passed`.
+    #[derive(Debug, Clone)]
+    pub struct ClusterServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ClusterServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ClusterServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ClusterServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ClusterServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Lists background jobs.
+        pub async fn list_jobs(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListJobsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Jobs>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.JobService/ListJobs", request.into_request()).await
+        }
+        /// Streams the list of jobs.
+        pub async fn watch_jobs(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListJobsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Jobs>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.JobService/WatchJobs",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchJobs"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns one job.
+        pub async fn show_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowJobRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.JobService/ShowJob", request.into_request()).await
+        }
+        /// Streams the state of a job until the job has ended.
+        pub async fn watch_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowJobRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Job>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.JobService/WatchJob",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchJob"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Cancels a running job.
+        pub async fn cancel_job(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelJobRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.JobService/CancelJob", request.into_request()).await
+        }
+        /// Lists all nodes.
+        pub async fn list_nodes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListNodesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Nodes>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ListNodes", request.into_request()).await
+        }
+        /// Returns one node.
+        pub async fn show_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ShowNode", request.into_request()).await
+        }
+        /// Adds a node ahead of its first registration.
+        pub async fn add_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/AddNode", request.into_request()).await
+        }
+        /// Starts a job that moves all replicas off a node, or returns a drained node to service.
+        pub async fn drain_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DrainNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/DrainNode", request.into_request()).await
+        }
+        /// Removes a node from the cluster.
+        pub async fn remove_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/RemoveNode", request.into_request()).await
+        }
+        /// Renames a node, and the metad on its host. The node may be running.
+        pub async fn rename_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenameNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/RenameNode", request.into_request()).await
+        }
+        /// Lets a host with a new state directory register as a node that is down, and shuts out the old host.
+        pub async fn readmit_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadmitNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ReadmitNode", request.into_request()).await
+        }
+        /// Starts or ends the maintenance of a node. Its replicas are not rebuilt meanwhile, however long it is down.
+        pub async fn set_maintenance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetMaintenanceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/SetMaintenance", request.into_request()).await
+        }
+        /// Reports what would become unavailable if a node were stopped. It changes nothing.
+        pub async fn check_stop(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckStopRequest>,
+        ) -> std::result::Result<tonic::Response<super::StopCheck>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/CheckStop", request.into_request()).await
+        }
+        /// Records a formatted drive. blockd normally does this itself when it registers.
+        pub async fn add_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddDriveToNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/AddDrive", request.into_request()).await
+        }
+        /// Lists all drives.
+        pub async fn list_drives(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDrivesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Drives>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ListDrives", request.into_request()).await
+        }
+        /// Returns one drive.
+        pub async fn show_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Drive>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ShowDrive", request.into_request()).await
+        }
+        /// Starts a job that moves all replicas off a drive, or returns a drained drive to service.
+        pub async fn drain_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DrainDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/DrainDrive", request.into_request()).await
+        }
+        /// Makes a drive use the space that was added to its device, while it keeps serving. The call is idempotent, and
+        /// repeating it completes a growth that was interrupted.
+        pub async fn grow_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GrowDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/GrowDrive", request.into_request()).await
+        }
+        /// Lists the block devices of a node's host, and whether each can become a drive.
+        pub async fn list_devices(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDevicesRequest>,
+        ) -> std::result::Result<tonic::Response<super::HostDevices>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ListDevices", request.into_request()).await
+        }
+        /// Formats an unused device of a node's host, and adds it as a drive. This can take over a minute.
+        pub async fn add_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddDeviceRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeviceAdded>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/AddDevice", request.into_request()).await
+        }
+        /// Adds a device to the node and the pool of a drive, and starts a job that drains and removes that drive.
+        pub async fn replace_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplaceDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ReplaceDrive", request.into_request()).await
+        }
+        /// Describes the effects of a reboot, a shutdown or a fire drill, or fails as its start would. It changes nothing.
+        pub async fn plan_procedure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanProcedureRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProcedurePlan>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/PlanProcedure", request.into_request()).await
+        }
+        /// Starts a job that reboots a host, shuts all hosts down, or runs a fire drill. Only one such job runs at a time.
+        pub async fn start_procedure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartProcedureRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/StartProcedure", request.into_request()).await
+        }
+        /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
+        pub async fn balance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BalanceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/Balance", request.into_request()).await
+        }
+        /// Lists the pools with their capacity.
+        pub async fn list_pools(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListPoolsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Pools>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ListPools", request.into_request()).await
+        }
+        /// Puts drives into a pool, which it can create. Returns a job if replicas have to move off the drives.
+        pub async fn assign_drives(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AssignDrivesRequest>,
+        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/AssignDrives", request.into_request()).await
+        }
+        /// Deletes a pool that has no drives and that nothing refers to.
+        pub async fn delete_pool(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeletePoolRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/DeletePool", request.into_request()).await
+        }
+        /// Overrides the detected media type of a drive.
+        pub async fn set_drive_media(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetDriveMediaRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/SetDriveMedia", request.into_request()).await
+        }
+        /// Removes a drive from the cluster.
+        pub async fn remove_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/RemoveDrive", request.into_request()).await
+        }
+        /// Streams a consistent copy of all metadata.
+        pub async fn backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::BackupPart>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.RecoveryService/Backup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Backup"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// After a recovery, turns a volume that was found on the drives into a regular volume.
+        pub async fn adopt_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdoptVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/AdoptVolume", request.into_request()).await
+        }
+        /// After a recovery, erases a volume that was found on the drives.
+        pub async fn discard_found(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DiscardFoundRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/DiscardFound", request.into_request()).await
+        }
+        /// After a recovery, stops waiting for the inventory of a drive that is permanently lost.
+        pub async fn lose_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoseDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/LoseDrive", request.into_request()).await
+        }
+        /// Lists replicas that no volume needs, by drive, and the volumes that a recovery found.
+        pub async fn list_orphans(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListOrphansRequest>,
+        ) -> std::result::Result<tonic::Response<super::OrphanList>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/ListOrphans", request.into_request()).await
+        }
+        /// Lets a volume resume service although writes that were not flushed before a power failure may be lost.
+        pub async fn accept_loss(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptLossRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/AcceptLoss", request.into_request()).await
+        }
+        /// Describes what `AcceptStale` would give up. It fails for the same reasons, and changes nothing.
+        pub async fn plan_accept_stale(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanAcceptStaleRequest>,
+        ) -> std::result::Result<tonic::Response<super::StalePlan>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/PlanAcceptStale", request.into_request()).await
+        }
+        /// Makes the most recent stale replica in-sync for each chunk whose in-sync replicas are all lost.
+        pub async fn accept_stale(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptStaleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/AcceptStale", request.into_request()).await
+        }
+        /// Makes the volume's session read and compare all replicas, and opens a session if there is none. Repeat
+        /// the call with the same request id until `finished` is true.
+        pub async fn verify_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VerifyVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Verification>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/VerifyVolume", request.into_request()).await
+        }
+        /// Creates a join token, which enrolls one daemon.
+        pub async fn token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TokenRequest>,
+        ) -> std::result::Result<tonic::Response<super::TokenResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/Token", request.into_request()).await
+        }
+        /// Cancels all unused join tokens.
+        pub async fn cancel_tokens(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelTokensRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/CancelTokens", request.into_request()).await
+        }
+        /// Issues a client certificate.
+        pub async fn create_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Certificates>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/CreateUser", request.into_request()).await
+        }
+        /// Lists the users.
+        pub async fn list_users(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListUsersRequest>,
+        ) -> std::result::Result<tonic::Response<super::Users>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/ListUsers", request.into_request()).await
+        }
+        /// Deletes a user, which ends its certificate, password, tokens and sessions.
+        pub async fn delete_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/DeleteUser", request.into_request()).await
+        }
+        /// Returns a link with which a new or existing user chooses a password.
+        pub async fn invite_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InviteUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/InviteUser", request.into_request()).await
+        }
+        /// Changes a user's role, and revokes those of its tokens that exceed the new role.
+        pub async fn set_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/SetUser", request.into_request()).await
+        }
+        /// Describes the caller, which must have logged in with a password.
+        pub async fn show_account(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/ShowAccount", request.into_request()).await
+        }
+        /// Changes the caller's password, and ends all its sessions.
+        pub async fn set_password(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetPasswordRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/SetPassword", request.into_request()).await
+        }
+        /// Generates a secret for an authenticator app. It has no effect until `SetTotp`.
+        pub async fn offer_totp(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::TotpOffer>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/OfferTotp", request.into_request()).await
+        }
+        /// Sets or removes the caller's second factor, and ends all sessions of that user.
+        pub async fn set_totp(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetTotpRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/SetTotp", request.into_request()).await
+        }
+        /// Describes the OpenID Connect provider and the dashboard's certificate.
+        pub async fn show_login_settings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::LoginSettings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/ShowLoginSettings", request.into_request()).await
+        }
+        /// Sets or removes the OpenID Connect provider. A change ends the sessions of its users.
+        pub async fn set_oidc(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetOidcRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/SetOidc", request.into_request()).await
+        }
+        /// Installs or removes a certificate for the dashboards of all hosts.
+        pub async fn set_https_certificate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetHttpsCertificateRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/SetHttpsCertificate", request.into_request()).await
+        }
+        /// Verifies a password or uses an invitation, for a dashboard.
+        pub async fn log_in(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LogInRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/LogIn", request.into_request()).await
+        }
+        /// Gives a role to a person whom the provider has identified to a dashboard.
+        pub async fn log_in_with_oidc(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LogInWithOidcRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/LogInWithOidc", request.into_request()).await
+        }
+        /// Returns the settings that a dashboard needs before a login.
+        pub async fn read_site(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::EncodedSite>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/ReadSite", request.into_request()).await
+        }
+        /// Takes one step of replacing the certificate authority. Repeat the call until no daemon is behind.
+        pub async fn rotate_ca(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RotateCaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RotateCaResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/RotateCa", request.into_request()).await
+        }
+        /// Creates a token for the dashboard, the HTTP API and the metrics pages.
+        pub async fn create_api_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateApiTokenRequest>,
+        ) -> std::result::Result<tonic::Response<super::ApiToken>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/CreateApiToken", request.into_request()).await
+        }
+        /// Lists the API tokens.
+        pub async fn list_api_tokens(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListApiTokensRequest>,
+        ) -> std::result::Result<tonic::Response<super::ApiTokens>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/ListApiTokens", request.into_request()).await
+        }
+        /// Revokes an API token, which also ends the dashboard sessions that were opened with it.
+        pub async fn revoke_api_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokeApiTokenRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/RevokeApiToken", request.into_request()).await
+        }
+        /// Looks up an API token by the digest of its secret.
+        pub async fn check_api_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckApiTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckApiTokenResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/CheckApiToken", request.into_request()).await
+        }
+        /// Revokes the certificate of a node, even a running one, and cancels all unused join tokens.
+        pub async fn revoke_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokeNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/RevokeNode", request.into_request()).await
+        }
+        /// Allows a user to open a volume and its snapshots with NBD over TCP. It replaces an earlier grant.
+        pub async fn grant_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GrantVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/GrantVolume", request.into_request()).await
+        }
+        /// Removes a user's grant for a volume, if there is one, which ends the user's connections to it.
+        pub async fn revoke_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokeVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/RevokeVolume", request.into_request()).await
+        }
+        /// Returns the properties of a volume, each with the source of its value.
+        pub async fn get_properties(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetPropertiesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VolumeProperties>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/GetProperties", request.into_request()).await
+        }
+        /// Creates or changes a project.
+        pub async fn set_project(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetDefinitionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/SetProject", request.into_request()).await
+        }
+        /// Deletes a project that has no volumes, not even in the trash.
+        pub async fn delete_project(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteDefinitionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/DeleteProject", request.into_request()).await
+        }
+        /// Returns one project with its properties and its usage.
+        pub async fn show_project(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowProjectRequest>,
+        ) -> std::result::Result<tonic::Response<super::Definition>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/ShowProject", request.into_request()).await
+        }
+        /// Lists the projects.
+        pub async fn list_projects(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDefinitionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Projects>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/ListProjects", request.into_request()).await
+        }
+        /// Creates or changes a class.
+        pub async fn set_class(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetDefinitionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/SetClass", request.into_request()).await
+        }
+        /// Deletes a class that is not in use, or resets a preset.
+        pub async fn delete_class(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteDefinitionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/DeleteClass", request.into_request()).await
+        }
+        /// Lists the classes, including the presets.
+        pub async fn list_classes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDefinitionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Classes>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ProjectService/ListClasses", request.into_request()).await
+        }
+        /// Lets a host of a container orchestrator use a volume. While the volume is published for writing, only that
+        /// host can attach it. The call fails if another guest has it attached.
+        pub async fn publish_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PublishVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/PublishVolume", request.into_request()).await
+        }
+        /// Takes a volume from a host, if it has it. A host that writes loses its session, and is fenced for good.
+        pub async fn unpublish_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UnpublishVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/UnpublishVolume", request.into_request()).await
+        }
+        /// Tells the leader that a host is running. A mapping service that has devices calls it every 5 seconds.
+        pub async fn report_host(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportHostRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/ReportHost", request.into_request()).await
+        }
+        /// Takes a volume from a host that is dead. Unlike `UnpublishVolume`, it fails with error E2509 if the host has
+        /// reported within 30 seconds, or still has the session of a volume.
+        pub async fn fence_host(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FenceHostRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/FenceHost", request.into_request()).await
+        }
+        /// Sets the ticket with which the host that writes opens a published volume.
+        pub async fn claim_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClaimVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/ClaimVolume", request.into_request()).await
+        }
+        /// Deletes a volume, and leaves its snapshots and clones usable. A volume with snapshots, other than those of
+        /// policies, is renamed to `NAME.deleted-ID`. Once it has none, it goes to the trash, which keeps it for its clones.
+        pub async fn retire_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RetireVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/RetireVolume", request.into_request()).await
+        }
+        /// Deletes a snapshot even if it has clones. Its data is freed when the last of them is deleted or flattened.
+        pub async fn release_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReleaseSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/ReleaseSnapshot", request.into_request()).await
+        }
+        /// Lists the nodes with their free capacity and their addresses for NBD.
+        pub async fn describe_storage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeStorageRequest>,
+        ) -> std::result::Result<tonic::Response<super::Storage>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/DescribeStorage", request.into_request()).await
+        }
+        /// Returns records, optionally once they have changed.
+        pub async fn list_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRecordsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Records>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/ListRecords", request.into_request()).await
+        }
+        /// Writes and deletes records, and changes holds, atomically.
+        pub async fn commit_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CommitRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordsCommitted>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/CommitRecords", request.into_request()).await
+        }
+        /// Deletes a record that metad cannot read, by its key. Backups are paused while there is one.
+        pub async fn discard_record(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/DiscardRecord", request.into_request()).await
+        }
+        /// Queues work that a backup daemon has found, together with changes of records.
+        pub async fn submit_work(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SubmitWorkRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/SubmitWork", request.into_request()).await
+        }
+        /// Returns volumes to their state of a past minute, either all of them or none. Their current contents are kept in
+        /// snapshots. Fails while one of them is in use. `CloneVolume` clones a minute instead.
+        pub async fn rewind_volumes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RewindVolumesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RewindService/RewindVolumes", request.into_request()).await
+        }
+        /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
+        pub async fn create_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreatePolicyRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/CreatePolicy", request.into_request()).await
+        }
+        /// Lists snapshot policies.
+        pub async fn list_policies(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListPoliciesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Policies>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/ListPolicies", request.into_request()).await
+        }
+        /// Deletes a snapshot policy.
+        pub async fn delete_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeletePolicyRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/DeletePolicy", request.into_request()).await
+        }
+        /// Attaches a snapshot policy to a volume, or detaches it.
+        pub async fn attach_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AttachPolicyRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/AttachPolicy", request.into_request()).await
+        }
+        /// Limits the number of snapshots of a volume.
+        pub async fn set_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/SetQuota", request.into_request()).await
+        }
+        /// Creates snapshots and returns when all are sealed, which takes at most a few seconds. Several names form
+        /// a group: either all are sealed at the same instant, or none is created.
+        pub async fn create_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateSnapshotsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/CreateSnapshots", request.into_request()).await
+        }
+        /// Lists snapshots.
+        pub async fn list_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListSnapshotsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/ListSnapshots", request.into_request()).await
+        }
+        /// Returns one snapshot.
+        pub async fn show_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/ShowSnapshot", request.into_request()).await
+        }
+        /// Renames a snapshot.
+        pub async fn rename_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenameSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/RenameSnapshot", request.into_request()).await
+        }
+        /// Deletes a snapshot.
+        pub async fn delete_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/DeleteSnapshot", request.into_request()).await
+        }
+        /// Sets or clears the time until which a snapshot cannot be deleted.
+        pub async fn protect_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ProtectSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/ProtectSnapshot", request.into_request()).await
+        }
+        /// Sets and removes labels of a snapshot.
+        pub async fn label_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LabelSnapshotRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/LabelSnapshot", request.into_request()).await
+        }
+        /// Waits until the host of a block device must freeze or thaw its file systems for a snapshot.
+        pub async fn await_freeze(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AwaitFreezeRequest>,
+        ) -> std::result::Result<tonic::Response<super::FreezeOrder>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/AwaitFreeze", request.into_request()).await
+        }
+        /// Returns the space that guests can use in volumes of a project and a class.
+        pub async fn show_capacity(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowCapacityRequest>,
+        ) -> std::result::Result<tonic::Response<super::Capacity>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ShowCapacity", request.into_request()).await
+        }
+        /// Reserves space for the data that a restore or an import is about to write, or fails with E2747. The caller repeats
+        /// the call about twice a second with the bytes that remain, and stops writing when it is refused. A reservation that
+        /// is not renewed ends after 30 seconds.
+        pub async fn reserve_space(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReserveSpaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ReserveSpace", request.into_request()).await
+        }
+        /// Changes the placement of a volume. Returns a job if replicas have to move.
+        pub async fn move_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/MoveVolume", request.into_request()).await
+        }
+        /// Creates a volume.
+        pub async fn create_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/CreateVolume", request.into_request()).await
+        }
+        /// Lists all volumes.
+        pub async fn list_volumes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListVolumesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volumes>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ListVolumes", request.into_request()).await
+        }
+        /// Returns one volume and a range of its chunks.
+        pub async fn show_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeDetail>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ShowVolume", request.into_request()).await
+        }
+        /// Waits up to one second for a volume to reach a state. To wait longer, call it repeatedly.
+        pub async fn wait_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WaitVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConditionResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/WaitVolume", request.into_request()).await
+        }
+        /// Changes the size of a volume. Growing returns at once, and the volume's session completes it. Shrinking
+        /// starts a job, which ends when the size is set or when data is found beyond the new end.
+        pub async fn resize_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResizeVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeResized>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ResizeVolume", request.into_request()).await
+        }
+        /// Renames a volume. Fails while a guest is attached.
+        pub async fn rename_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenameVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/RenameVolume", request.into_request()).await
+        }
+        /// Changes settings of a volume, which may be attached. Replicas are added or removed in the background.
+        pub async fn set_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/SetVolume", request.into_request()).await
+        }
+        /// Disconnects the volume's NBD clients so that they reconnect and learn its new size. If `reached` is
+        /// false, the session does not know the new size yet and the caller should retry.
+        pub async fn reconnect_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReconnectVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConditionResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ReconnectVolume", request.into_request()).await
+        }
+        /// Allows a node to open a volume that is attached elsewhere, for live migration. If `reached` is false, the
+        /// volume is not attached elsewhere.
+        pub async fn migrate_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MigrateVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConditionResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/MigrateVolume", request.into_request()).await
+        }
+        /// Moves a volume to the trash for the time given by the `trash` setting, or erases it immediately.
+        pub async fn delete_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeDeleted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/DeleteVolume", request.into_request()).await
+        }
+        /// Lists the volumes in the trash.
+        pub async fn list_trash(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListTrashRequest>,
+        ) -> std::result::Result<tonic::Response<super::Trash>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ListTrash", request.into_request()).await
+        }
+        /// Restores a volume from the trash.
+        pub async fn restore_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RestoreVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/RestoreVolume", request.into_request()).await
+        }
+        /// Erases a volume in the trash before its retention ends.
+        pub async fn purge_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PurgeVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/PurgeVolume", request.into_request()).await
+        }
+        /// Creates a copy-on-write clone of a snapshot. When the source is a volume, its current state is sealed
+        /// first, which takes at most a few seconds.
+        pub async fn clone_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloneVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/CloneVolume", request.into_request()).await
+        }
+        /// Rolls a volume back to one of its snapshots. Fails while a guest is attached.
+        pub async fn rollback_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RollbackVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/RollbackVolume", request.into_request()).await
+        }
+        /// Measures the space that a volume and its snapshots occupy. The nodes count in the background, so repeat
+        /// the call with the same request id until `finished` is true.
+        pub async fn measure_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MeasureVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeSpace>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/MeasureVolume", request.into_request()).await
+        }
+        /// Starts a job that copies a clone's inherited data until the clone no longer needs its parent. If such a
+        /// job is already running, returns that job.
+        pub async fn flatten_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FlattenVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/FlattenVolume", request.into_request()).await
+        }
+        /// Adds a target for alerts, or replaces all its settings.
+        pub async fn set_alert_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetAlertTargetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AlertService/SetAlertTarget", request.into_request()).await
+        }
+        /// Lists the targets of alerts.
+        pub async fn list_alert_targets(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::AlertTargets>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AlertService/ListAlertTargets", request.into_request()).await
+        }
+        /// Sends a test message to a target. The call fails unless the server accepts it within 45 seconds.
+        pub async fn test_alert_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TestAlertTargetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AlertService/TestAlertTarget", request.into_request()).await
+        }
+        /// Removes a target of alerts.
+        pub async fn remove_alert_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AlertService/RemoveAlertTarget", request.into_request()).await
+        }
+        /// Returns records of the audit log.
+        pub async fn list_audit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListAuditRequest>,
+        ) -> std::result::Result<tonic::Response<super::AuditLog>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AuditService/ListAudit", request.into_request()).await
+        }
+        /// Appends a record that belongs to no change, such as a denial. Only metads may call it.
+        pub async fn record_audit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordAuditRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.AuditService/RecordAudit", request.into_request()).await
+        }
+        /// Lists the backup repositories.
+        pub async fn list_repositories(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Repositories>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListRepositories", request.into_request()).await
+        }
+        /// Returns the key and the credentials of a repository, with which all its backups can be read.
+        pub async fn show_repository_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowRepositoryAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RepositoryAccess>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ShowRepositoryAccess", request.into_request()).await
+        }
+        /// Returns the key without which no backup of the metadata can be restored from a repository.
+        pub async fn show_metadata_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadataKey>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ShowMetadataKey", request.into_request()).await
+        }
+        /// Records that the metadata key is stored outside the cluster, which ends the warning of doctor.
+        pub async fn confirm_metadata_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ActionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ConfirmMetadataKey", request.into_request()).await
+        }
+        /// Creates a repository, or adds one that exists. The cluster forgets it again if the job cannot open it.
+        pub async fn add_repository(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddRepositoryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/AddRepository", request.into_request()).await
+        }
+        /// Changes the address, the credentials or the bandwidth limit of a repository. A new address or new credentials count
+        /// only once the job has found the same repository with them.
+        pub async fn set_repository(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetRepositoryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/SetRepository", request.into_request()).await
+        }
+        /// Makes the cluster forget a repository and its key. The backups are left as they are.
+        pub async fn remove_repository(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/RemoveRepository", request.into_request()).await
+        }
+        /// Reads the list of a repository's backups again.
+        pub async fn scan_repository(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ScanRepository", request.into_request()).await
+        }
+        /// Lists backups. A project's members see only those of the project's volumes, including the ones in the trash.
+        pub async fn list_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListBackupsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Backups>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListBackups", request.into_request()).await
+        }
+        /// Lists the latest backup of each volume that has one, or that a policy has selected.
+        pub async fn list_latest_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::LatestBackups>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListLatestBackups", request.into_request()).await
+        }
+        /// Lists every volume with the state of its backups, and the deleted volumes that have backups.
+        pub async fn show_coverage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Coverage>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ShowCoverage", request.into_request()).await
+        }
+        /// Lists the latest restore drill of each volume.
+        pub async fn list_drills(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Drills>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListDrills", request.into_request()).await
+        }
+        /// Lists the backup daemons that have started and have not shut down.
+        pub async fn list_backup_daemons(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupDaemons>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListBackupDaemons", request.into_request()).await
+        }
+        /// Starts backups. They do not expire, and run no hooks.
+        pub async fn start_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartBackupRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/StartBackup", request.into_request()).await
+        }
+        /// Starts to restore a backup into a new volume.
+        pub async fn start_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartRestoreRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/StartRestore", request.into_request()).await
+        }
+        /// Starts to restore a backup into a scratch volume, and to check it.
+        pub async fn start_drill(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartDrillRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/StartDrill", request.into_request()).await
+        }
+        /// Starts to check backups. The job is done even if it finds damage, which its result lists.
+        pub async fn verify_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VerifyBackupsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/VerifyBackups", request.into_request()).await
+        }
+        /// Starts to free the space that no backup uses, and optionally expires a volume's backups first.
+        pub async fn prune_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PruneBackupsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/PruneBackups", request.into_request()).await
+        }
+        /// Starts to delete backups.
+        pub async fn delete_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteBackupsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/DeleteBackups", request.into_request()).await
+        }
+        /// Lists the backup policies.
+        pub async fn list_backup_policies(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupPolicies>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListBackupPolicies", request.into_request()).await
+        }
+        /// Creates or replaces a backup policy.
+        pub async fn set_backup_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetBackupPolicyRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/SetBackupPolicy", request.into_request()).await
+        }
+        /// Deletes a backup policy. Its backups and snapshots are kept, and no longer expire.
+        pub async fn delete_backup_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/DeleteBackupPolicy", request.into_request()).await
+        }
+        /// Runs a backup policy now, with its hooks and its retention.
+        pub async fn run_backup_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/RunBackupPolicy", request.into_request()).await
+        }
+        /// Lists everything that deletes or overwrites data by itself, and says whether it is paused.
+        pub async fn show_review(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Review>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ShowReview", request.into_request()).await
+        }
+        /// Ends the pause of automatic deletions and overwrites that a restore of the metadata begins.
+        pub async fn resume_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResumeClusterRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ResumeCluster", request.into_request()).await
+        }
+        /// Ends the warning that no backup policy selects a volume any more.
+        pub async fn release_from_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ReleaseFromBackups", request.into_request()).await
+        }
+        /// Returns the identity and Raft state of the metad that is called. Any metad responds, from its local
+        /// state.
+        pub async fn metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Metad", request.into_request()).await
+        }
+        /// Lists the enrolled metads.
+        pub async fn list_metads(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMetadsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListMetads", request.into_request()).await
+        }
+        /// Makes a standby a voter, or changes the address of a voter.
+        pub async fn add_metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddMetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddMetad", request.into_request()).await
+        }
+        /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
+        /// others, so that they can elect one, and then redirects the caller like any other call.
+        pub async fn set_metad_addresses(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetMetadAddressesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMetadAddresses", request.into_request()).await
+        }
+        /// Removes a metad from the Raft group and revokes its certificate.
+        pub async fn remove_metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveMetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveMetad", request.into_request()).await
+        }
+        /// Returns all cluster settings.
+        pub async fn get_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetConfig", request.into_request()).await
+        }
+        /// Changes one cluster setting and returns all settings.
+        pub async fn set_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetConfig", request.into_request()).await
+        }
+        /// Returns entries of the cluster's event log.
+        pub async fn list_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListEvents", request.into_request()).await
+        }
+        /// Streams the response of `ListEvents`, and then all later events.
+        pub async fn watch_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Events>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.ClusterService/WatchEvents",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchEvents"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
+        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
+        /// disconnects. It is safe to repeat the request.
+        pub async fn apply_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ApplyConfig", request.into_request()).await
+        }
+        /// Describes the objects that the caller may see as a configuration file.
+        pub async fn export_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportConfig", request.into_request()).await
+        }
+        /// Returns the cluster's feature level and the release of every daemon.
+        pub async fn list_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListVersionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
+        }
+        /// Returns the health and capacity of the cluster.
+        pub async fn status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StatusRequest>,
+        ) -> std::result::Result<tonic::Response<super::ClusterStatus>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HealthService/Status", request.into_request()).await
+        }
+        /// Streams the health and capacity of the cluster.
+        pub async fn watch_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ClusterStatus>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.HealthService/WatchStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchStatus"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns the health, capacity and current I/O of the whole cluster. The result is at most two seconds old.
+        pub async fn sample(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SampleRequest>,
+        ) -> std::result::Result<tonic::Response<super::ClusterSample>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HealthService/Sample", request.into_request()).await
+        }
+        /// Streams a sample every two seconds.
+        pub async fn watch_samples(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SampleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ClusterSample>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.HealthService/WatchSamples",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchSamples"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Makes all nodes examine themselves, and returns the results that arrive within eight seconds.
+        pub async fn examine(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExamineRequest>,
+        ) -> std::result::Result<tonic::Response<super::Examination>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HealthService/Examine", request.into_request()).await
+        }
+        /// Checks the cluster or one volume, and names the cause of any problem. It changes nothing, and takes up to half a
+        /// minute. The checks that the caller's role does not allow are listed as not checked.
+        pub async fn diagnose(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DiagnoseRequest>,
+        ) -> std::result::Result<tonic::Response<super::Diagnosis>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HealthService/Diagnose", request.into_request()).await
+        }
+        /// Lists the data keys, and checks whether each metad can unwrap them.
+        pub async fn list_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Keys>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.KeyService/ListKeys", request.into_request()).await
+        }
+        /// Wraps all data keys with the newest wrapping key. No data is rewritten.
+        pub async fn rotate_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RotateKeysRequest>,
+        ) -> std::result::Result<tonic::Response<super::KeysRotated>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.KeyService/RotateKeys", request.into_request()).await
+        }
+        /// Returns the wrapped data keys as a file.
+        pub async fn export_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExportKeysRequest>,
+        ) -> std::result::Result<tonic::Response<super::KeyExport>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.KeyService/ExportKeys", request.into_request()).await
+        }
+        /// Adds the keys of an export, and wraps them with the newest wrapping key.
+        pub async fn import_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::KeyExport>,
+        ) -> std::result::Result<tonic::Response<super::KeysImported>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.KeyService/ImportKeys", request.into_request()).await
+        }
+        /// Destroys a data key that no volume needs.
+        pub async fn erase_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EraseKeyRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.KeyService/EraseKey", request.into_request()).await
+        }
+        /// Lists the standbys with their lag.
+        pub async fn list_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Standbys>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListStandbys", request.into_request()).await
+        }
+        /// Keeps volumes current from the backups that another cluster makes.
+        pub async fn add_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddStandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/AddStandbys", request.into_request()).await
+        }
+        /// Updates standbys now, together with the other members of their groups.
+        pub async fn sync_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SyncStandbys", request.into_request()).await
+        }
+        /// Takes standbys over from the other cluster, and makes them writable.
+        pub async fn promote_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PromoteStandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/PromoteStandbys", request.into_request()).await
+        }
+        /// Stops updating standbys, and removes equal patterns. The volumes remain and become writable.
+        pub async fn remove_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RemoveStandbys", request.into_request()).await
+        }
+        /// Lists the tiers with their usage and cost.
+        pub async fn list_tiers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Tiers>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListTiers", request.into_request()).await
+        }
+        /// Lists the tier of each volume.
+        pub async fn list_volume_tiers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeTiers>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListVolumeTiers", request.into_request()).await
+        }
+        /// Sets up or changes a tier. No volume moves.
+        pub async fn set_tier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetTierRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetTier", request.into_request()).await
+        }
+        /// Removes the settings of a tier. Its volumes stay where they are.
+        pub async fn unset_tier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UnsetTierRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/UnsetTier", request.into_request()).await
+        }
+        /// Moves a volume to another tier. A cold volume is recalled.
+        pub async fn move_to_tier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveToTierRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/MoveToTier", request.into_request()).await
+        }
+        /// Brings a cold volume back into the pool that it has left. A provisioner can give up no data, and its request
+        /// joins a recall that is under way.
+        pub async fn recall_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecallVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RecallVolume", request.into_request()).await
+        }
+        /// Lists the lifecycle rules.
+        pub async fn list_lifecycle_rules(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::LifecycleRules>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListLifecycleRules", request.into_request()).await
+        }
+        /// Creates or replaces a lifecycle rule. The rules are next applied an hour later.
+        pub async fn set_lifecycle_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetLifecycleRuleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetLifecycleRule", request.into_request()).await
+        }
+        /// Enables or disables a lifecycle rule.
+        pub async fn enable_lifecycle_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EnableLifecycleRuleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/EnableLifecycleRule", request.into_request()).await
+        }
+        /// Deletes a lifecycle rule. The volumes stay where they are.
+        pub async fn delete_lifecycle_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/DeleteLifecycleRule", request.into_request()).await
+        }
+        /// Returns what the lifecycle rules ask for. Nothing is changed.
+        pub async fn plan_lifecycle(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanLifecycleRequest>,
+        ) -> std::result::Result<tonic::Response<super::LifecyclePlan>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/PlanLifecycle", request.into_request()).await
+        }
+        /// Applies the lifecycle rules now.
+        pub async fn run_lifecycle(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ActionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RunLifecycle", request.into_request()).await
+        }
+        /// Returns the settings of the read caches.
+        pub async fn show_cache(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::CacheConfig>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ShowCache", request.into_request()).await
+        }
+        /// Changes settings of the read caches.
+        pub async fn set_cache(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetCacheRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetCache", request.into_request()).await
+        }
+        /// Empties all read caches within a few seconds.
+        pub async fn clear_cache(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ActionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ClearCache", request.into_request()).await
+        }
+        /// Deletes a snapshot, or moves a volume to the trash, provided that a lifecycle rule asks for it now.
+        pub async fn delete_by_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteByRuleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/DeleteByRule", request.into_request()).await
+        }
+    }
+}
+/// Generated client implementations.
 pub mod local_service_client {
     #![allow(
         unused_variables,
@@ -740,7 +2358,7 @@ pub mod blockd_admin_client {
             crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Status", request.into_request()).await
         }
         /// Mounts a drive, optionally formatting it first. Returns when the drive is mounted or the mount has
-        /// failed. Supports dry runs as `ClusterService` does.
+        /// failed. Supports dry runs as the administrative calls do.
         pub async fn add_drive(
             &mut self,
             request: impl tonic::IntoRequest<super::AddDriveRequest>,
@@ -789,7 +2407,7 @@ pub mod blockd_admin_server {
             request: tonic::Request<super::BlockdStatusRequest>,
         ) -> std::result::Result<tonic::Response<super::BlockdStatus>, tonic::Status>;
         /// Mounts a drive, optionally formatting it first. Returns when the drive is mounted or the mount has
-        /// failed. Supports dry runs as `ClusterService` does.
+        /// failed. Supports dry runs as the administrative calls do.
         async fn add_drive(
             &self,
             request: tonic::Request<super::AddDriveRequest>,
@@ -950,4232 +2568,6 @@ pub mod blockd_admin_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "blockd.v1.BlockdAdmin";
     impl<T> tonic::server::NamedService for BlockdAdminServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Generated client implementations.
-pub mod cluster_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Manages the cluster, its nodes, drives, volumes and snapshots.
-    ///
-    /// Every metad serves this API, but only the leader handles requests unless a call states otherwise. The
-    /// others return UNAVAILABLE with `ErrorDetail.leader` set. Reads are linearizable. Most requests that change
-    /// state carry a request id, which makes it safe to retry them.
-    /// On its local socket, a metad forwards requests to the leader instead. Over TCP, the client needs the
-    /// certificate of a metad or of a user. The option `callers` says which roles may make each call.
-    ///
-    /// A `Watch` call sends a message at once, soon after a change, and at least every two seconds. Its stream ends with an
-    /// error if the leader changes or the caller loses its access. The client then calls it again.
-    ///
-    /// Every call that changes state can be a dry run. If the request has the header `blockd-dry-run`, metad changes
-    /// nothing, and returns either the call's real error or ABORTED with that header set to `passed`.
-    #[derive(Debug, Clone)]
-    pub struct ClusterServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl ClusterServiceClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> ClusterServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ClusterServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ClusterServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Returns the identity and Raft state of the metad that is called. Any metad responds, from its local
-        /// state.
-        pub async fn metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Metad", request.into_request()).await
-        }
-        /// Creates a join token, which enrolls one daemon.
-        pub async fn token(
-            &mut self,
-            request: impl tonic::IntoRequest<super::TokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::TokenResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Token", request.into_request()).await
-        }
-        /// Cancels all unused join tokens.
-        pub async fn cancel_tokens(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CancelTokensRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CancelTokens", request.into_request()).await
-        }
-        /// Lists the enrolled metads.
-        pub async fn list_metads(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListMetadsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListMetads", request.into_request()).await
-        }
-        /// Makes a standby a voter, or changes the address of a voter.
-        pub async fn add_metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddMetad", request.into_request()).await
-        }
-        /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
-        /// others, so that they can elect one, and then redirects the caller like any other call.
-        pub async fn set_metad_addresses(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetMetadAddressesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMetadAddresses", request.into_request()).await
-        }
-        /// Removes a metad from the Raft group and revokes its certificate.
-        pub async fn remove_metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveMetad", request.into_request()).await
-        }
-        /// Issues a client certificate.
-        pub async fn create_user(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreateUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Certificates>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateUser", request.into_request()).await
-        }
-        /// Lists the users.
-        pub async fn list_users(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::Users>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListUsers", request.into_request()).await
-        }
-        /// Deletes a user, which ends its certificate, password, tokens and sessions.
-        pub async fn delete_user(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteUser", request.into_request()).await
-        }
-        /// Returns a link with which a new or existing user chooses a password.
-        pub async fn invite_user(
-            &mut self,
-            request: impl tonic::IntoRequest<super::InviteUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/InviteUser", request.into_request()).await
-        }
-        /// Changes a user's role, and revokes those of its tokens that exceed the new role.
-        pub async fn set_user(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetUser", request.into_request()).await
-        }
-        /// Describes the caller, which must have logged in with a password.
-        pub async fn show_account(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowAccount", request.into_request()).await
-        }
-        /// Changes the caller's password, and ends all its sessions.
-        pub async fn set_password(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetPasswordRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetPassword", request.into_request()).await
-        }
-        /// Generates a secret for an authenticator app. It has no effect until `SetTotp`.
-        pub async fn offer_totp(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::TotpOffer>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/OfferTotp", request.into_request()).await
-        }
-        /// Sets or removes the caller's second factor, and ends all sessions of that user.
-        pub async fn set_totp(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetTotpRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetTotp", request.into_request()).await
-        }
-        /// Describes the OpenID Connect provider and the dashboard's certificate.
-        pub async fn show_login_settings(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::LoginSettings>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowLoginSettings", request.into_request()).await
-        }
-        /// Sets or removes the OpenID Connect provider. A change ends the sessions of its users.
-        pub async fn set_oidc(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetOidcRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetOidc", request.into_request()).await
-        }
-        /// Installs or removes a certificate for the dashboards of all hosts.
-        pub async fn set_https_certificate(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetHttpsCertificateRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetHttpsCertificate", request.into_request()).await
-        }
-        /// Verifies a password or uses an invitation, for a dashboard.
-        pub async fn log_in(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LogInRequest>,
-        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LogIn", request.into_request()).await
-        }
-        /// Gives a role to a person whom the provider has identified to a dashboard.
-        pub async fn log_in_with_oidc(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LogInWithOidcRequest>,
-        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LogInWithOidc", request.into_request()).await
-        }
-        /// Returns the settings that a dashboard needs before a login.
-        pub async fn read_site(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::EncodedSite>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReadSite", request.into_request()).await
-        }
-        /// Takes one step of replacing the certificate authority. Repeat the call until no daemon is behind.
-        pub async fn rotate_ca(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RotateCaRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RotateCaResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RotateCa", request.into_request()).await
-        }
-        /// Streams a consistent copy of all metadata.
-        pub async fn backup(
-            &mut self,
-            request: impl tonic::IntoRequest<super::BackupRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::BackupPart>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Backup",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Backup"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// After a recovery, turns a volume that was found on the drives into a regular volume.
-        pub async fn adopt_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AdoptVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AdoptVolume", request.into_request()).await
-        }
-        /// After a recovery, erases a volume that was found on the drives.
-        pub async fn discard_found(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DiscardFoundRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DiscardFound", request.into_request()).await
-        }
-        /// After a recovery, stops waiting for the inventory of a drive that is permanently lost.
-        pub async fn lose_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LoseDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LoseDrive", request.into_request()).await
-        }
-        /// Returns the health and capacity of the cluster.
-        pub async fn status(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::ClusterStatus>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Status", request.into_request()).await
-        }
-        /// Streams the health and capacity of the cluster.
-        pub async fn watch_status(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StatusRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::ClusterStatus>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WatchStatus",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchStatus"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Returns all cluster settings.
-        pub async fn get_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetConfig", request.into_request()).await
-        }
-        /// Changes one cluster setting and returns all settings.
-        pub async fn set_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetConfig", request.into_request()).await
-        }
-        /// Returns entries of the cluster's event log.
-        pub async fn list_events(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListEventsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListEvents", request.into_request()).await
-        }
-        /// Streams the response of `ListEvents`, and then all later events.
-        pub async fn watch_events(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListEventsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::Events>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WatchEvents",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchEvents"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Returns records of the audit log.
-        pub async fn list_audit(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListAuditRequest>,
-        ) -> std::result::Result<tonic::Response<super::AuditLog>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListAudit", request.into_request()).await
-        }
-        /// Appends a record that belongs to no change, such as a denial. Only metads may call it.
-        pub async fn record_audit(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RecordAuditRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RecordAudit", request.into_request()).await
-        }
-        /// Returns the health, capacity and current I/O of the whole cluster. The result is at most two seconds old.
-        pub async fn sample(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SampleRequest>,
-        ) -> std::result::Result<tonic::Response<super::ClusterSample>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Sample", request.into_request()).await
-        }
-        /// Streams a sample every two seconds.
-        pub async fn watch_samples(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SampleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::ClusterSample>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WatchSamples",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchSamples"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Makes all nodes examine themselves, and returns the results that arrive within eight seconds.
-        pub async fn examine(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ExamineRequest>,
-        ) -> std::result::Result<tonic::Response<super::Examination>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Examine", request.into_request()).await
-        }
-        /// Checks the cluster or one volume, and names the cause of any problem. It changes nothing, and takes up to half a
-        /// minute. The checks that the caller's role does not allow are listed as not checked.
-        pub async fn diagnose(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DiagnoseRequest>,
-        ) -> std::result::Result<tonic::Response<super::Diagnosis>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Diagnose", request.into_request()).await
-        }
-        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
-        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
-        /// disconnects. It is safe to repeat the request.
-        pub async fn apply_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ApplyConfig", request.into_request()).await
-        }
-        /// Describes the objects that the caller may see as a configuration file.
-        pub async fn export_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportConfig", request.into_request()).await
-        }
-        /// Creates a token for the dashboard, the HTTP API and the metrics pages.
-        pub async fn create_api_token(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreateApiTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::ApiToken>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateApiToken", request.into_request()).await
-        }
-        /// Lists the API tokens.
-        pub async fn list_api_tokens(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListApiTokensRequest>,
-        ) -> std::result::Result<tonic::Response<super::ApiTokens>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListApiTokens", request.into_request()).await
-        }
-        /// Revokes an API token, which also ends the dashboard sessions that were opened with it.
-        pub async fn revoke_api_token(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RevokeApiTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RevokeApiToken", request.into_request()).await
-        }
-        /// Looks up an API token by the digest of its secret.
-        pub async fn check_api_token(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CheckApiTokenRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CheckApiTokenResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CheckApiToken", request.into_request()).await
-        }
-        /// Adds a target for alerts, or replaces all its settings.
-        pub async fn set_alert_target(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetAlertTargetRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetAlertTarget", request.into_request()).await
-        }
-        /// Lists the targets of alerts.
-        pub async fn list_alert_targets(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlertTargets>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListAlertTargets", request.into_request()).await
-        }
-        /// Sends a test message to a target. The call fails unless the server accepts it within 45 seconds.
-        pub async fn test_alert_target(
-            &mut self,
-            request: impl tonic::IntoRequest<super::TestAlertTargetRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/TestAlertTarget", request.into_request()).await
-        }
-        /// Removes a target of alerts.
-        pub async fn remove_alert_target(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveAlertTarget", request.into_request()).await
-        }
-        /// Lists all nodes.
-        pub async fn list_nodes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListNodesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Nodes>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListNodes", request.into_request()).await
-        }
-        /// Returns one node.
-        pub async fn show_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowNode", request.into_request()).await
-        }
-        /// Adds a node ahead of its first registration.
-        pub async fn add_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddNode", request.into_request()).await
-        }
-        /// Starts a job that moves all replicas off a node, or returns a drained node to service.
-        pub async fn drain_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DrainNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DrainNode", request.into_request()).await
-        }
-        /// Removes a node from the cluster.
-        pub async fn remove_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveNode", request.into_request()).await
-        }
-        /// Renames a node, and the metad on its host. The node may be running.
-        pub async fn rename_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RenameNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RenameNode", request.into_request()).await
-        }
-        /// Lets a host with a new state directory register as a node that is down, and shuts out the old host.
-        pub async fn readmit_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadmitNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReadmitNode", request.into_request()).await
-        }
-        /// Revokes the certificate of a node, even a running one, and cancels all unused join tokens.
-        pub async fn revoke_node(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RevokeNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RevokeNode", request.into_request()).await
-        }
-        /// Returns the cluster's feature level and the release of every daemon.
-        pub async fn list_versions(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListVersionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
-        }
-        /// Starts or ends the maintenance of a node. Its replicas are not rebuilt meanwhile, however long it is down.
-        pub async fn set_maintenance(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetMaintenanceRequest>,
-        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMaintenance", request.into_request()).await
-        }
-        /// Reports what would become unavailable if a node were stopped. It changes nothing.
-        pub async fn check_stop(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CheckStopRequest>,
-        ) -> std::result::Result<tonic::Response<super::StopCheck>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CheckStop", request.into_request()).await
-        }
-        /// Records a formatted drive. blockd normally does this itself when it registers.
-        pub async fn add_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddDriveToNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddDrive", request.into_request()).await
-        }
-        /// Lists all drives.
-        pub async fn list_drives(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListDrivesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Drives>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListDrives", request.into_request()).await
-        }
-        /// Returns one drive.
-        pub async fn show_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Drive>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowDrive", request.into_request()).await
-        }
-        /// Starts a job that moves all replicas off a drive, or returns a drained drive to service.
-        pub async fn drain_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DrainDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DrainDrive", request.into_request()).await
-        }
-        /// Makes a drive use the space that was added to its device, while it keeps serving. The call is idempotent, and
-        /// repeating it completes a growth that was interrupted.
-        pub async fn grow_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GrowDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GrowDrive", request.into_request()).await
-        }
-        /// Lists the block devices of a node's host, and whether each can become a drive.
-        pub async fn list_devices(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListDevicesRequest>,
-        ) -> std::result::Result<tonic::Response<super::HostDevices>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListDevices", request.into_request()).await
-        }
-        /// Formats an unused device of a node's host, and adds it as a drive. This can take over a minute.
-        pub async fn add_device(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddDeviceRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeviceAdded>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddDevice", request.into_request()).await
-        }
-        /// Adds a device to the node and the pool of a drive, and starts a job that drains and removes that drive.
-        pub async fn replace_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReplaceDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReplaceDrive", request.into_request()).await
-        }
-        /// Describes the effects of a reboot, a shutdown or a fire drill, or fails as its start would. It changes nothing.
-        pub async fn plan_procedure(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PlanProcedureRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProcedurePlan>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PlanProcedure", request.into_request()).await
-        }
-        /// Starts a job that reboots a host, shuts all hosts down, or runs a fire drill. Only one such job runs at a time.
-        pub async fn start_procedure(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StartProcedureRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartProcedure", request.into_request()).await
-        }
-        /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
-        pub async fn balance(
-            &mut self,
-            request: impl tonic::IntoRequest<super::BalanceRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Balance", request.into_request()).await
-        }
-        /// Lists the pools with their capacity.
-        pub async fn list_pools(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListPoolsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Pools>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListPools", request.into_request()).await
-        }
-        /// Returns the space that guests can use in volumes of a project and a class.
-        pub async fn show_capacity(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowCapacityRequest>,
-        ) -> std::result::Result<tonic::Response<super::Capacity>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowCapacity", request.into_request()).await
-        }
-        /// Puts drives into a pool, which it can create. Returns a job if replicas have to move off the drives.
-        pub async fn assign_drives(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AssignDrivesRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AssignDrives", request.into_request()).await
-        }
-        /// Deletes a pool that has no drives and that nothing refers to.
-        pub async fn delete_pool(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeletePoolRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeletePool", request.into_request()).await
-        }
-        /// Overrides the detected media type of a drive.
-        pub async fn set_drive_media(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetDriveMediaRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetDriveMedia", request.into_request()).await
-        }
-        /// Reserves space for the data that a restore or an import is about to write, or fails with E2747. The caller repeats
-        /// the call about twice a second with the bytes that remain, and stops writing when it is refused. A reservation that
-        /// is not renewed ends after 30 seconds.
-        pub async fn reserve_space(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReserveSpaceRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReserveSpace", request.into_request()).await
-        }
-        /// Changes the placement of a volume. Returns a job if replicas have to move.
-        pub async fn move_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MoveVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MoveVolume", request.into_request()).await
-        }
-        /// Removes a drive from the cluster.
-        pub async fn remove_drive(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveDrive", request.into_request()).await
-        }
-        /// Returns records, optionally once they have changed.
-        pub async fn list_records(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Records>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListRecords", request.into_request()).await
-        }
-        /// Writes and deletes records, and changes holds, atomically.
-        pub async fn commit_records(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CommitRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RecordsCommitted>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CommitRecords", request.into_request()).await
-        }
-        /// Lists the backup repositories.
-        pub async fn list_repositories(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Repositories>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListRepositories", request.into_request()).await
-        }
-        /// Returns the key and the credentials of a repository, with which all its backups can be read.
-        pub async fn show_repository_access(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowRepositoryAccessRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RepositoryAccess>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowRepositoryAccess", request.into_request()).await
-        }
-        /// Returns the key without which no backup of the metadata can be restored from a repository.
-        pub async fn show_metadata_key(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadataKey>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowMetadataKey", request.into_request()).await
-        }
-        /// Records that the metadata key is stored outside the cluster, which ends the warning of doctor.
-        pub async fn confirm_metadata_key(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ConfirmMetadataKey", request.into_request()).await
-        }
-        /// Creates a repository, or adds one that exists. The cluster forgets it again if the job cannot open it.
-        pub async fn add_repository(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddRepositoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddRepository", request.into_request()).await
-        }
-        /// Changes the address, the credentials or the bandwidth limit of a repository. A new address or new credentials count
-        /// only once the job has found the same repository with them.
-        pub async fn set_repository(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetRepositoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetRepository", request.into_request()).await
-        }
-        /// Makes the cluster forget a repository and its key. The backups are left as they are.
-        pub async fn remove_repository(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveRepository", request.into_request()).await
-        }
-        /// Reads the list of a repository's backups again.
-        pub async fn scan_repository(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ScanRepository", request.into_request()).await
-        }
-        /// Lists backups. A project's members see only those of the project's volumes, including the ones in the trash.
-        pub async fn list_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Backups>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListBackups", request.into_request()).await
-        }
-        /// Lists the latest backup of each volume that has one, or that a policy has selected.
-        pub async fn list_latest_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::LatestBackups>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListLatestBackups", request.into_request()).await
-        }
-        /// Lists every volume with the state of its backups, and the deleted volumes that have backups.
-        pub async fn show_coverage(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Coverage>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowCoverage", request.into_request()).await
-        }
-        /// Lists the latest restore drill of each volume.
-        pub async fn list_drills(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Drills>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListDrills", request.into_request()).await
-        }
-        /// Lists the backup daemons that have started and have not shut down.
-        pub async fn list_backup_daemons(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupDaemons>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListBackupDaemons", request.into_request()).await
-        }
-        /// Starts backups. They do not expire, and run no hooks.
-        pub async fn start_backup(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StartBackupRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartBackup", request.into_request()).await
-        }
-        /// Starts to restore a backup into a new volume.
-        pub async fn start_restore(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StartRestoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartRestore", request.into_request()).await
-        }
-        /// Starts to restore a backup into a scratch volume, and to check it.
-        pub async fn start_drill(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StartDrillRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartDrill", request.into_request()).await
-        }
-        /// Starts to check backups. The job is done even if it finds damage, which its result lists.
-        pub async fn verify_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::VerifyBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/VerifyBackups", request.into_request()).await
-        }
-        /// Starts to free the space that no backup uses, and optionally expires a volume's backups first.
-        pub async fn prune_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PruneBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PruneBackups", request.into_request()).await
-        }
-        /// Starts to delete backups.
-        pub async fn delete_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteBackups", request.into_request()).await
-        }
-        /// Lists the backup policies.
-        pub async fn list_backup_policies(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupPolicies>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListBackupPolicies", request.into_request()).await
-        }
-        /// Creates or replaces a backup policy.
-        pub async fn set_backup_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetBackupPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetBackupPolicy", request.into_request()).await
-        }
-        /// Deletes a backup policy. Its backups and snapshots are kept, and no longer expire.
-        pub async fn delete_backup_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteBackupPolicy", request.into_request()).await
-        }
-        /// Runs a backup policy now, with its hooks and its retention.
-        pub async fn run_backup_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RunBackupPolicy", request.into_request()).await
-        }
-        /// Lists the standbys with their lag.
-        pub async fn list_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Standbys>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListStandbys", request.into_request()).await
-        }
-        /// Keeps volumes current from the backups that another cluster makes.
-        pub async fn add_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddStandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddStandbys", request.into_request()).await
-        }
-        /// Updates standbys now, together with the other members of their groups.
-        pub async fn sync_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SyncStandbys", request.into_request()).await
-        }
-        /// Takes standbys over from the other cluster, and makes them writable.
-        pub async fn promote_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PromoteStandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PromoteStandbys", request.into_request()).await
-        }
-        /// Stops updating standbys, and removes equal patterns. The volumes remain and become writable.
-        pub async fn remove_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveStandbys", request.into_request()).await
-        }
-        /// Lists the tiers with their usage and cost.
-        pub async fn list_tiers(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Tiers>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListTiers", request.into_request()).await
-        }
-        /// Lists the tier of each volume.
-        pub async fn list_volume_tiers(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeTiers>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVolumeTiers", request.into_request()).await
-        }
-        /// Sets up or changes a tier. No volume moves.
-        pub async fn set_tier(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetTier", request.into_request()).await
-        }
-        /// Removes the settings of a tier. Its volumes stay where they are.
-        pub async fn unset_tier(
-            &mut self,
-            request: impl tonic::IntoRequest<super::UnsetTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/UnsetTier", request.into_request()).await
-        }
-        /// Moves a volume to another tier. A cold volume is recalled.
-        pub async fn move_to_tier(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MoveToTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MoveToTier", request.into_request()).await
-        }
-        /// Brings a cold volume back into the pool that it has left. A provisioner can give up no data, and its request
-        /// joins a recall that is under way.
-        pub async fn recall_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RecallVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RecallVolume", request.into_request()).await
-        }
-        /// Lists the lifecycle rules.
-        pub async fn list_lifecycle_rules(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::LifecycleRules>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListLifecycleRules", request.into_request()).await
-        }
-        /// Creates or replaces a lifecycle rule. The rules are next applied an hour later.
-        pub async fn set_lifecycle_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetLifecycleRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetLifecycleRule", request.into_request()).await
-        }
-        /// Enables or disables a lifecycle rule.
-        pub async fn enable_lifecycle_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::EnableLifecycleRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/EnableLifecycleRule", request.into_request()).await
-        }
-        /// Deletes a lifecycle rule. The volumes stay where they are.
-        pub async fn delete_lifecycle_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteLifecycleRule", request.into_request()).await
-        }
-        /// Returns what the lifecycle rules ask for. Nothing is changed.
-        pub async fn plan_lifecycle(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PlanLifecycleRequest>,
-        ) -> std::result::Result<tonic::Response<super::LifecyclePlan>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PlanLifecycle", request.into_request()).await
-        }
-        /// Applies the lifecycle rules now.
-        pub async fn run_lifecycle(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RunLifecycle", request.into_request()).await
-        }
-        /// Lists everything that deletes or overwrites data by itself, and says whether it is paused.
-        pub async fn show_review(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Review>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowReview", request.into_request()).await
-        }
-        /// Ends the pause of automatic deletions and overwrites that a restore of the metadata begins.
-        pub async fn resume_cluster(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ResumeClusterRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ResumeCluster", request.into_request()).await
-        }
-        /// Ends the warning that no backup policy selects a volume any more.
-        pub async fn release_from_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReleaseFromBackups", request.into_request()).await
-        }
-        /// Returns the settings of the read caches.
-        pub async fn show_cache(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::CacheConfig>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowCache", request.into_request()).await
-        }
-        /// Changes settings of the read caches.
-        pub async fn set_cache(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetCacheRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetCache", request.into_request()).await
-        }
-        /// Empties all read caches within a few seconds.
-        pub async fn clear_cache(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ClearCache", request.into_request()).await
-        }
-        /// Deletes a record that metad cannot read, by its key. Backups are paused while there is one.
-        pub async fn discard_record(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DiscardRecord", request.into_request()).await
-        }
-        /// Deletes a snapshot, or moves a volume to the trash, provided that a lifecycle rule asks for it now.
-        pub async fn delete_by_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteByRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteByRule", request.into_request()).await
-        }
-        /// Queues work that a backup daemon has found, together with changes of records.
-        pub async fn submit_work(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SubmitWorkRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SubmitWork", request.into_request()).await
-        }
-        /// Lists the data keys, and checks whether each metad can unwrap them.
-        pub async fn list_keys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListKeysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Keys>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListKeys", request.into_request()).await
-        }
-        /// Wraps all data keys with the newest wrapping key. No data is rewritten.
-        pub async fn rotate_keys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RotateKeysRequest>,
-        ) -> std::result::Result<tonic::Response<super::KeysRotated>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RotateKeys", request.into_request()).await
-        }
-        /// Returns the wrapped data keys as a file.
-        pub async fn export_keys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ExportKeysRequest>,
-        ) -> std::result::Result<tonic::Response<super::KeyExport>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportKeys", request.into_request()).await
-        }
-        /// Adds the keys of an export, and wraps them with the newest wrapping key.
-        pub async fn import_keys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::KeyExport>,
-        ) -> std::result::Result<tonic::Response<super::KeysImported>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ImportKeys", request.into_request()).await
-        }
-        /// Destroys a data key that no volume needs.
-        pub async fn erase_key(
-            &mut self,
-            request: impl tonic::IntoRequest<super::EraseKeyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/EraseKey", request.into_request()).await
-        }
-        /// Creates a volume.
-        pub async fn create_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreateVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateVolume", request.into_request()).await
-        }
-        /// Lists all volumes.
-        pub async fn list_volumes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListVolumesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Volumes>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVolumes", request.into_request()).await
-        }
-        /// Returns one volume and a range of its chunks.
-        pub async fn show_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeDetail>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowVolume", request.into_request()).await
-        }
-        /// Waits up to one second for a volume to reach a state. To wait longer, call it repeatedly.
-        pub async fn wait_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::WaitVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConditionResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/WaitVolume", request.into_request()).await
-        }
-        /// Changes the size of a volume. Growing returns at once, and the volume's session completes it. Shrinking
-        /// starts a job, which ends when the size is set or when data is found beyond the new end.
-        pub async fn resize_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ResizeVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeResized>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ResizeVolume", request.into_request()).await
-        }
-        /// Renames a volume. Fails while a guest is attached.
-        pub async fn rename_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RenameVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RenameVolume", request.into_request()).await
-        }
-        /// Changes settings of a volume, which may be attached. Replicas are added or removed in the background.
-        pub async fn set_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetVolume", request.into_request()).await
-        }
-        /// Disconnects the volume's NBD clients so that they reconnect and learn its new size. If `reached` is
-        /// false, the session does not know the new size yet and the caller should retry.
-        pub async fn reconnect_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReconnectVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConditionResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReconnectVolume", request.into_request()).await
-        }
-        /// Allows a node to open a volume that is attached elsewhere, for live migration. If `reached` is false, the
-        /// volume is not attached elsewhere.
-        pub async fn migrate_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MigrateVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConditionResponse>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MigrateVolume", request.into_request()).await
-        }
-        /// Moves a volume to the trash for the time given by the `trash` setting, or erases it immediately.
-        pub async fn delete_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeDeleted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteVolume", request.into_request()).await
-        }
-        /// Lists replicas that no volume needs, by drive, and the volumes that a recovery found.
-        pub async fn list_orphans(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListOrphansRequest>,
-        ) -> std::result::Result<tonic::Response<super::OrphanList>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListOrphans", request.into_request()).await
-        }
-        /// Lists the volumes in the trash.
-        pub async fn list_trash(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListTrashRequest>,
-        ) -> std::result::Result<tonic::Response<super::Trash>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListTrash", request.into_request()).await
-        }
-        /// Restores a volume from the trash.
-        pub async fn restore_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RestoreVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RestoreVolume", request.into_request()).await
-        }
-        /// Erases a volume in the trash before its retention ends.
-        pub async fn purge_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PurgeVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PurgeVolume", request.into_request()).await
-        }
-        /// Lets a volume resume service although writes that were not flushed before a power failure may be lost.
-        pub async fn accept_loss(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AcceptLossRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AcceptLoss", request.into_request()).await
-        }
-        /// Describes what `AcceptStale` would give up. It fails for the same reasons, and changes nothing.
-        pub async fn plan_accept_stale(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PlanAcceptStaleRequest>,
-        ) -> std::result::Result<tonic::Response<super::StalePlan>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PlanAcceptStale", request.into_request()).await
-        }
-        /// Makes the most recent stale replica in-sync for each chunk whose in-sync replicas are all lost.
-        pub async fn accept_stale(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AcceptStaleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AcceptStale", request.into_request()).await
-        }
-        /// Creates a copy-on-write clone of a snapshot. When the source is a volume, its current state is sealed
-        /// first, which takes at most a few seconds.
-        pub async fn clone_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CloneVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CloneVolume", request.into_request()).await
-        }
-        /// Rolls a volume back to one of its snapshots. Fails while a guest is attached.
-        pub async fn rollback_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RollbackVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RollbackVolume", request.into_request()).await
-        }
-        /// Returns volumes to their state of a past minute, either all of them or none. Their current contents are kept in
-        /// snapshots. Fails while one of them is in use. `CloneVolume` clones a minute instead.
-        pub async fn rewind_volumes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RewindVolumesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RewindVolumes", request.into_request()).await
-        }
-        /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
-        pub async fn create_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreatePolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreatePolicy", request.into_request()).await
-        }
-        /// Lists snapshot policies.
-        pub async fn list_policies(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListPoliciesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Policies>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListPolicies", request.into_request()).await
-        }
-        /// Deletes a snapshot policy.
-        pub async fn delete_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeletePolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeletePolicy", request.into_request()).await
-        }
-        /// Attaches a snapshot policy to a volume, or detaches it.
-        pub async fn attach_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AttachPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AttachPolicy", request.into_request()).await
-        }
-        /// Limits the number of snapshots of a volume.
-        pub async fn set_quota(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetQuotaRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetQuota", request.into_request()).await
-        }
-        /// Allows a user to open a volume and its snapshots with NBD over TCP. It replaces an earlier grant.
-        pub async fn grant_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GrantVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GrantVolume", request.into_request()).await
-        }
-        /// Removes a user's grant for a volume, if there is one, which ends the user's connections to it.
-        pub async fn revoke_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RevokeVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RevokeVolume", request.into_request()).await
-        }
-        /// Makes the volume's session read and compare all replicas, and opens a session if there is none. Repeat
-        /// the call with the same request id until `finished` is true.
-        pub async fn verify_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::VerifyVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Verification>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/VerifyVolume", request.into_request()).await
-        }
-        /// Measures the space that a volume and its snapshots occupy. The nodes count in the background, so repeat
-        /// the call with the same request id until `finished` is true.
-        pub async fn measure_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MeasureVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeSpace>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MeasureVolume", request.into_request()).await
-        }
-        /// Returns the properties of a volume, each with the source of its value.
-        pub async fn get_properties(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetPropertiesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VolumeProperties>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetProperties", request.into_request()).await
-        }
-        /// Creates or changes a project.
-        pub async fn set_project(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetProject", request.into_request()).await
-        }
-        /// Deletes a project that has no volumes, not even in the trash.
-        pub async fn delete_project(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteProject", request.into_request()).await
-        }
-        /// Returns one project with its properties and its usage.
-        pub async fn show_project(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowProjectRequest>,
-        ) -> std::result::Result<tonic::Response<super::Definition>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowProject", request.into_request()).await
-        }
-        /// Lists the projects.
-        pub async fn list_projects(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListDefinitionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Projects>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListProjects", request.into_request()).await
-        }
-        /// Creates or changes a class.
-        pub async fn set_class(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetClass", request.into_request()).await
-        }
-        /// Deletes a class that is not in use, or resets a preset.
-        pub async fn delete_class(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteClass", request.into_request()).await
-        }
-        /// Lists the classes, including the presets.
-        pub async fn list_classes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListDefinitionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Classes>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListClasses", request.into_request()).await
-        }
-        /// Starts a job that copies a clone's inherited data until the clone no longer needs its parent. If such a
-        /// job is already running, returns that job.
-        pub async fn flatten_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::FlattenVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/FlattenVolume", request.into_request()).await
-        }
-        /// Lists background jobs.
-        pub async fn list_jobs(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListJobsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Jobs>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListJobs", request.into_request()).await
-        }
-        /// Streams the list of jobs.
-        pub async fn watch_jobs(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListJobsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::Jobs>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WatchJobs",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchJobs"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Returns one job.
-        pub async fn show_job(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowJobRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowJob", request.into_request()).await
-        }
-        /// Streams the state of a job until the job has ended.
-        pub async fn watch_job(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowJobRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::Job>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WatchJob",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchJob"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Cancels a running job.
-        pub async fn cancel_job(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CancelJobRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CancelJob", request.into_request()).await
-        }
-        /// Creates snapshots and returns when all are sealed, which takes at most a few seconds. Several names form
-        /// a group: either all are sealed at the same instant, or none is created.
-        pub async fn create_snapshots(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreateSnapshotsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateSnapshots", request.into_request()).await
-        }
-        /// Lists snapshots.
-        pub async fn list_snapshots(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListSnapshotsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListSnapshots", request.into_request()).await
-        }
-        /// Returns one snapshot.
-        pub async fn show_snapshot(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowSnapshot", request.into_request()).await
-        }
-        /// Renames a snapshot.
-        pub async fn rename_snapshot(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RenameSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RenameSnapshot", request.into_request()).await
-        }
-        /// Deletes a snapshot.
-        pub async fn delete_snapshot(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteSnapshot", request.into_request()).await
-        }
-        /// Sets or clears the time until which a snapshot cannot be deleted.
-        pub async fn protect_snapshot(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ProtectSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ProtectSnapshot", request.into_request()).await
-        }
-        /// Sets and removes labels of a snapshot.
-        pub async fn label_snapshot(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LabelSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LabelSnapshot", request.into_request()).await
-        }
-        /// Lets a host of a container orchestrator use a volume. While the volume is published for writing, only that
-        /// host can attach it. The call fails if another guest has it attached.
-        pub async fn publish_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PublishVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PublishVolume", request.into_request()).await
-        }
-        /// Takes a volume from a host, if it has it. A host that writes loses its session, and is fenced for good.
-        pub async fn unpublish_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::UnpublishVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/UnpublishVolume", request.into_request()).await
-        }
-        /// Waits until the host of a block device must freeze or thaw its file systems for a snapshot.
-        pub async fn await_freeze(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AwaitFreezeRequest>,
-        ) -> std::result::Result<tonic::Response<super::FreezeOrder>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AwaitFreeze", request.into_request()).await
-        }
-        /// Tells the leader that a host is running. A mapping service that has devices calls it every 5 seconds.
-        pub async fn report_host(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReportHostRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReportHost", request.into_request()).await
-        }
-        /// Takes a volume from a host that is dead. Unlike `UnpublishVolume`, it fails with error E2509 if the host has
-        /// reported within 30 seconds, or still has the session of a volume.
-        pub async fn fence_host(
-            &mut self,
-            request: impl tonic::IntoRequest<super::FenceHostRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/FenceHost", request.into_request()).await
-        }
-        /// Sets the ticket with which the host that writes opens a published volume.
-        pub async fn claim_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ClaimVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ClaimVolume", request.into_request()).await
-        }
-        /// Deletes a volume, and leaves its snapshots and clones usable. A volume with snapshots, other than those of
-        /// policies, is renamed to `NAME.deleted-ID`. Once it has none, it goes to the trash, which keeps it for its clones.
-        pub async fn retire_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RetireVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RetireVolume", request.into_request()).await
-        }
-        /// Deletes a snapshot even if it has clones. Its data is freed when the last of them is deleted or flattened.
-        pub async fn release_snapshot(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReleaseSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReleaseSnapshot", request.into_request()).await
-        }
-        /// Lists the nodes with their free capacity and their addresses for NBD.
-        pub async fn describe_storage(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DescribeStorageRequest>,
-        ) -> std::result::Result<tonic::Response<super::Storage>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DescribeStorage", request.into_request()).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod cluster_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ClusterServiceServer.
-    #[async_trait]
-    pub trait ClusterService: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the identity and Raft state of the metad that is called. Any metad responds, from its local
-        /// state.
-        async fn metad(
-            &self,
-            request: tonic::Request<super::MetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status>;
-        /// Creates a join token, which enrolls one daemon.
-        async fn token(
-            &self,
-            request: tonic::Request<super::TokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::TokenResponse>, tonic::Status>;
-        /// Cancels all unused join tokens.
-        async fn cancel_tokens(
-            &self,
-            request: tonic::Request<super::CancelTokensRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists the enrolled metads.
-        async fn list_metads(
-            &self,
-            request: tonic::Request<super::ListMetadsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status>;
-        /// Makes a standby a voter, or changes the address of a voter.
-        async fn add_metad(
-            &self,
-            request: tonic::Request<super::AddMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
-        /// others, so that they can elect one, and then redirects the caller like any other call.
-        async fn set_metad_addresses(
-            &self,
-            request: tonic::Request<super::SetMetadAddressesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Removes a metad from the Raft group and revokes its certificate.
-        async fn remove_metad(
-            &self,
-            request: tonic::Request<super::RemoveMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Issues a client certificate.
-        async fn create_user(
-            &self,
-            request: tonic::Request<super::CreateUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Certificates>, tonic::Status>;
-        /// Lists the users.
-        async fn list_users(
-            &self,
-            request: tonic::Request<super::ListUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::Users>, tonic::Status>;
-        /// Deletes a user, which ends its certificate, password, tokens and sessions.
-        async fn delete_user(
-            &self,
-            request: tonic::Request<super::DeleteUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Returns a link with which a new or existing user chooses a password.
-        async fn invite_user(
-            &self,
-            request: tonic::Request<super::InviteUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status>;
-        /// Changes a user's role, and revokes those of its tokens that exceed the new role.
-        async fn set_user(
-            &self,
-            request: tonic::Request<super::SetUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Describes the caller, which must have logged in with a password.
-        async fn show_account(
-            &self,
-            request: tonic::Request<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status>;
-        /// Changes the caller's password, and ends all its sessions.
-        async fn set_password(
-            &self,
-            request: tonic::Request<super::SetPasswordRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Generates a secret for an authenticator app. It has no effect until `SetTotp`.
-        async fn offer_totp(
-            &self,
-            request: tonic::Request<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::TotpOffer>, tonic::Status>;
-        /// Sets or removes the caller's second factor, and ends all sessions of that user.
-        async fn set_totp(
-            &self,
-            request: tonic::Request<super::SetTotpRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Describes the OpenID Connect provider and the dashboard's certificate.
-        async fn show_login_settings(
-            &self,
-            request: tonic::Request<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::LoginSettings>, tonic::Status>;
-        /// Sets or removes the OpenID Connect provider. A change ends the sessions of its users.
-        async fn set_oidc(
-            &self,
-            request: tonic::Request<super::SetOidcRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Installs or removes a certificate for the dashboards of all hosts.
-        async fn set_https_certificate(
-            &self,
-            request: tonic::Request<super::SetHttpsCertificateRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Verifies a password or uses an invitation, for a dashboard.
-        async fn log_in(
-            &self,
-            request: tonic::Request<super::LogInRequest>,
-        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status>;
-        /// Gives a role to a person whom the provider has identified to a dashboard.
-        async fn log_in_with_oidc(
-            &self,
-            request: tonic::Request<super::LogInWithOidcRequest>,
-        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status>;
-        /// Returns the settings that a dashboard needs before a login.
-        async fn read_site(
-            &self,
-            request: tonic::Request<super::LoginQuery>,
-        ) -> std::result::Result<tonic::Response<super::EncodedSite>, tonic::Status>;
-        /// Takes one step of replacing the certificate authority. Repeat the call until no daemon is behind.
-        async fn rotate_ca(
-            &self,
-            request: tonic::Request<super::RotateCaRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RotateCaResponse>,
-            tonic::Status,
-        >;
-        /// Server streaming response type for the Backup method.
-        type BackupStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::BackupPart, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams a consistent copy of all metadata.
-        async fn backup(
-            &self,
-            request: tonic::Request<super::BackupRequest>,
-        ) -> std::result::Result<tonic::Response<Self::BackupStream>, tonic::Status>;
-        /// After a recovery, turns a volume that was found on the drives into a regular volume.
-        async fn adopt_volume(
-            &self,
-            request: tonic::Request<super::AdoptVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status>;
-        /// After a recovery, erases a volume that was found on the drives.
-        async fn discard_found(
-            &self,
-            request: tonic::Request<super::DiscardFoundRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// After a recovery, stops waiting for the inventory of a drive that is permanently lost.
-        async fn lose_drive(
-            &self,
-            request: tonic::Request<super::LoseDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Returns the health and capacity of the cluster.
-        async fn status(
-            &self,
-            request: tonic::Request<super::StatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::ClusterStatus>, tonic::Status>;
-        /// Server streaming response type for the WatchStatus method.
-        type WatchStatusStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::ClusterStatus, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams the health and capacity of the cluster.
-        async fn watch_status(
-            &self,
-            request: tonic::Request<super::StatusRequest>,
-        ) -> std::result::Result<
-            tonic::Response<Self::WatchStatusStream>,
-            tonic::Status,
-        >;
-        /// Returns all cluster settings.
-        async fn get_config(
-            &self,
-            request: tonic::Request<super::GetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status>;
-        /// Changes one cluster setting and returns all settings.
-        async fn set_config(
-            &self,
-            request: tonic::Request<super::SetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status>;
-        /// Returns entries of the cluster's event log.
-        async fn list_events(
-            &self,
-            request: tonic::Request<super::ListEventsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status>;
-        /// Server streaming response type for the WatchEvents method.
-        type WatchEventsStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::Events, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams the response of `ListEvents`, and then all later events.
-        async fn watch_events(
-            &self,
-            request: tonic::Request<super::ListEventsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<Self::WatchEventsStream>,
-            tonic::Status,
-        >;
-        /// Returns records of the audit log.
-        async fn list_audit(
-            &self,
-            request: tonic::Request<super::ListAuditRequest>,
-        ) -> std::result::Result<tonic::Response<super::AuditLog>, tonic::Status>;
-        /// Appends a record that belongs to no change, such as a denial. Only metads may call it.
-        async fn record_audit(
-            &self,
-            request: tonic::Request<super::RecordAuditRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Returns the health, capacity and current I/O of the whole cluster. The result is at most two seconds old.
-        async fn sample(
-            &self,
-            request: tonic::Request<super::SampleRequest>,
-        ) -> std::result::Result<tonic::Response<super::ClusterSample>, tonic::Status>;
-        /// Server streaming response type for the WatchSamples method.
-        type WatchSamplesStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::ClusterSample, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams a sample every two seconds.
-        async fn watch_samples(
-            &self,
-            request: tonic::Request<super::SampleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<Self::WatchSamplesStream>,
-            tonic::Status,
-        >;
-        /// Makes all nodes examine themselves, and returns the results that arrive within eight seconds.
-        async fn examine(
-            &self,
-            request: tonic::Request<super::ExamineRequest>,
-        ) -> std::result::Result<tonic::Response<super::Examination>, tonic::Status>;
-        /// Checks the cluster or one volume, and names the cause of any problem. It changes nothing, and takes up to half a
-        /// minute. The checks that the caller's role does not allow are listed as not checked.
-        async fn diagnose(
-            &self,
-            request: tonic::Request<super::DiagnoseRequest>,
-        ) -> std::result::Result<tonic::Response<super::Diagnosis>, tonic::Status>;
-        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
-        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
-        /// disconnects. It is safe to repeat the request.
-        async fn apply_config(
-            &self,
-            request: tonic::Request<super::ApplyConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status>;
-        /// Describes the objects that the caller may see as a configuration file.
-        async fn export_config(
-            &self,
-            request: tonic::Request<super::ExportConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status>;
-        /// Creates a token for the dashboard, the HTTP API and the metrics pages.
-        async fn create_api_token(
-            &self,
-            request: tonic::Request<super::CreateApiTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::ApiToken>, tonic::Status>;
-        /// Lists the API tokens.
-        async fn list_api_tokens(
-            &self,
-            request: tonic::Request<super::ListApiTokensRequest>,
-        ) -> std::result::Result<tonic::Response<super::ApiTokens>, tonic::Status>;
-        /// Revokes an API token, which also ends the dashboard sessions that were opened with it.
-        async fn revoke_api_token(
-            &self,
-            request: tonic::Request<super::RevokeApiTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Looks up an API token by the digest of its secret.
-        async fn check_api_token(
-            &self,
-            request: tonic::Request<super::CheckApiTokenRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CheckApiTokenResponse>,
-            tonic::Status,
-        >;
-        /// Adds a target for alerts, or replaces all its settings.
-        async fn set_alert_target(
-            &self,
-            request: tonic::Request<super::SetAlertTargetRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists the targets of alerts.
-        async fn list_alert_targets(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::AlertTargets>, tonic::Status>;
-        /// Sends a test message to a target. The call fails unless the server accepts it within 45 seconds.
-        async fn test_alert_target(
-            &self,
-            request: tonic::Request<super::TestAlertTargetRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Removes a target of alerts.
-        async fn remove_alert_target(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists all nodes.
-        async fn list_nodes(
-            &self,
-            request: tonic::Request<super::ListNodesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Nodes>, tonic::Status>;
-        /// Returns one node.
-        async fn show_node(
-            &self,
-            request: tonic::Request<super::ShowNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status>;
-        /// Adds a node ahead of its first registration.
-        async fn add_node(
-            &self,
-            request: tonic::Request<super::AddNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status>;
-        /// Starts a job that moves all replicas off a node, or returns a drained node to service.
-        async fn drain_node(
-            &self,
-            request: tonic::Request<super::DrainNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status>;
-        /// Removes a node from the cluster.
-        async fn remove_node(
-            &self,
-            request: tonic::Request<super::RemoveNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Renames a node, and the metad on its host. The node may be running.
-        async fn rename_node(
-            &self,
-            request: tonic::Request<super::RenameNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lets a host with a new state directory register as a node that is down, and shuts out the old host.
-        async fn readmit_node(
-            &self,
-            request: tonic::Request<super::ReadmitNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Revokes the certificate of a node, even a running one, and cancels all unused join tokens.
-        async fn revoke_node(
-            &self,
-            request: tonic::Request<super::RevokeNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Returns the cluster's feature level and the release of every daemon.
-        async fn list_versions(
-            &self,
-            request: tonic::Request<super::ListVersionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status>;
-        /// Starts or ends the maintenance of a node. Its replicas are not rebuilt meanwhile, however long it is down.
-        async fn set_maintenance(
-            &self,
-            request: tonic::Request<super::SetMaintenanceRequest>,
-        ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status>;
-        /// Reports what would become unavailable if a node were stopped. It changes nothing.
-        async fn check_stop(
-            &self,
-            request: tonic::Request<super::CheckStopRequest>,
-        ) -> std::result::Result<tonic::Response<super::StopCheck>, tonic::Status>;
-        /// Records a formatted drive. blockd normally does this itself when it registers.
-        async fn add_drive(
-            &self,
-            request: tonic::Request<super::AddDriveToNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists all drives.
-        async fn list_drives(
-            &self,
-            request: tonic::Request<super::ListDrivesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Drives>, tonic::Status>;
-        /// Returns one drive.
-        async fn show_drive(
-            &self,
-            request: tonic::Request<super::ShowDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Drive>, tonic::Status>;
-        /// Starts a job that moves all replicas off a drive, or returns a drained drive to service.
-        async fn drain_drive(
-            &self,
-            request: tonic::Request<super::DrainDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status>;
-        /// Makes a drive use the space that was added to its device, while it keeps serving. The call is idempotent, and
-        /// repeating it completes a growth that was interrupted.
-        async fn grow_drive(
-            &self,
-            request: tonic::Request<super::GrowDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status>;
-        /// Lists the block devices of a node's host, and whether each can become a drive.
-        async fn list_devices(
-            &self,
-            request: tonic::Request<super::ListDevicesRequest>,
-        ) -> std::result::Result<tonic::Response<super::HostDevices>, tonic::Status>;
-        /// Formats an unused device of a node's host, and adds it as a drive. This can take over a minute.
-        async fn add_device(
-            &self,
-            request: tonic::Request<super::AddDeviceRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeviceAdded>, tonic::Status>;
-        /// Adds a device to the node and the pool of a drive, and starts a job that drains and removes that drive.
-        async fn replace_drive(
-            &self,
-            request: tonic::Request<super::ReplaceDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status>;
-        /// Describes the effects of a reboot, a shutdown or a fire drill, or fails as its start would. It changes nothing.
-        async fn plan_procedure(
-            &self,
-            request: tonic::Request<super::PlanProcedureRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProcedurePlan>, tonic::Status>;
-        /// Starts a job that reboots a host, shuts all hosts down, or runs a fire drill. Only one such job runs at a time.
-        async fn start_procedure(
-            &self,
-            request: tonic::Request<super::StartProcedureRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status>;
-        /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
-        async fn balance(
-            &self,
-            request: tonic::Request<super::BalanceRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status>;
-        /// Lists the pools with their capacity.
-        async fn list_pools(
-            &self,
-            request: tonic::Request<super::ListPoolsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Pools>, tonic::Status>;
-        /// Returns the space that guests can use in volumes of a project and a class.
-        async fn show_capacity(
-            &self,
-            request: tonic::Request<super::ShowCapacityRequest>,
-        ) -> std::result::Result<tonic::Response<super::Capacity>, tonic::Status>;
-        /// Puts drives into a pool, which it can create. Returns a job if replicas have to move off the drives.
-        async fn assign_drives(
-            &self,
-            request: tonic::Request<super::AssignDrivesRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status>;
-        /// Deletes a pool that has no drives and that nothing refers to.
-        async fn delete_pool(
-            &self,
-            request: tonic::Request<super::DeletePoolRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Overrides the detected media type of a drive.
-        async fn set_drive_media(
-            &self,
-            request: tonic::Request<super::SetDriveMediaRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Reserves space for the data that a restore or an import is about to write, or fails with E2747. The caller repeats
-        /// the call about twice a second with the bytes that remain, and stops writing when it is refused. A reservation that
-        /// is not renewed ends after 30 seconds.
-        async fn reserve_space(
-            &self,
-            request: tonic::Request<super::ReserveSpaceRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Changes the placement of a volume. Returns a job if replicas have to move.
-        async fn move_volume(
-            &self,
-            request: tonic::Request<super::MoveVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status>;
-        /// Removes a drive from the cluster.
-        async fn remove_drive(
-            &self,
-            request: tonic::Request<super::RemoveDriveRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Returns records, optionally once they have changed.
-        async fn list_records(
-            &self,
-            request: tonic::Request<super::ListRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Records>, tonic::Status>;
-        /// Writes and deletes records, and changes holds, atomically.
-        async fn commit_records(
-            &self,
-            request: tonic::Request<super::CommitRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RecordsCommitted>,
-            tonic::Status,
-        >;
-        /// Lists the backup repositories.
-        async fn list_repositories(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Repositories>, tonic::Status>;
-        /// Returns the key and the credentials of a repository, with which all its backups can be read.
-        async fn show_repository_access(
-            &self,
-            request: tonic::Request<super::ShowRepositoryAccessRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RepositoryAccess>,
-            tonic::Status,
-        >;
-        /// Returns the key without which no backup of the metadata can be restored from a repository.
-        async fn show_metadata_key(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadataKey>, tonic::Status>;
-        /// Records that the metadata key is stored outside the cluster, which ends the warning of doctor.
-        async fn confirm_metadata_key(
-            &self,
-            request: tonic::Request<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Creates a repository, or adds one that exists. The cluster forgets it again if the job cannot open it.
-        async fn add_repository(
-            &self,
-            request: tonic::Request<super::AddRepositoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Changes the address, the credentials or the bandwidth limit of a repository. A new address or new credentials count
-        /// only once the job has found the same repository with them.
-        async fn set_repository(
-            &self,
-            request: tonic::Request<super::SetRepositoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Makes the cluster forget a repository and its key. The backups are left as they are.
-        async fn remove_repository(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Reads the list of a repository's backups again.
-        async fn scan_repository(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Lists backups. A project's members see only those of the project's volumes, including the ones in the trash.
-        async fn list_backups(
-            &self,
-            request: tonic::Request<super::ListBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Backups>, tonic::Status>;
-        /// Lists the latest backup of each volume that has one, or that a policy has selected.
-        async fn list_latest_backups(
-            &self,
-            request: tonic::Request<super::ListByVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::LatestBackups>, tonic::Status>;
-        /// Lists every volume with the state of its backups, and the deleted volumes that have backups.
-        async fn show_coverage(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Coverage>, tonic::Status>;
-        /// Lists the latest restore drill of each volume.
-        async fn list_drills(
-            &self,
-            request: tonic::Request<super::ListByVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Drills>, tonic::Status>;
-        /// Lists the backup daemons that have started and have not shut down.
-        async fn list_backup_daemons(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupDaemons>, tonic::Status>;
-        /// Starts backups. They do not expire, and run no hooks.
-        async fn start_backup(
-            &self,
-            request: tonic::Request<super::StartBackupRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Starts to restore a backup into a new volume.
-        async fn start_restore(
-            &self,
-            request: tonic::Request<super::StartRestoreRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Starts to restore a backup into a scratch volume, and to check it.
-        async fn start_drill(
-            &self,
-            request: tonic::Request<super::StartDrillRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Starts to check backups. The job is done even if it finds damage, which its result lists.
-        async fn verify_backups(
-            &self,
-            request: tonic::Request<super::VerifyBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Starts to free the space that no backup uses, and optionally expires a volume's backups first.
-        async fn prune_backups(
-            &self,
-            request: tonic::Request<super::PruneBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Starts to delete backups.
-        async fn delete_backups(
-            &self,
-            request: tonic::Request<super::DeleteBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Lists the backup policies.
-        async fn list_backup_policies(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupPolicies>, tonic::Status>;
-        /// Creates or replaces a backup policy.
-        async fn set_backup_policy(
-            &self,
-            request: tonic::Request<super::SetBackupPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Deletes a backup policy. Its backups and snapshots are kept, and no longer expire.
-        async fn delete_backup_policy(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Runs a backup policy now, with its hooks and its retention.
-        async fn run_backup_policy(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Lists the standbys with their lag.
-        async fn list_standbys(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Standbys>, tonic::Status>;
-        /// Keeps volumes current from the backups that another cluster makes.
-        async fn add_standbys(
-            &self,
-            request: tonic::Request<super::AddStandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Updates standbys now, together with the other members of their groups.
-        async fn sync_standbys(
-            &self,
-            request: tonic::Request<super::StandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Takes standbys over from the other cluster, and makes them writable.
-        async fn promote_standbys(
-            &self,
-            request: tonic::Request<super::PromoteStandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Stops updating standbys, and removes equal patterns. The volumes remain and become writable.
-        async fn remove_standbys(
-            &self,
-            request: tonic::Request<super::StandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Lists the tiers with their usage and cost.
-        async fn list_tiers(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Tiers>, tonic::Status>;
-        /// Lists the tier of each volume.
-        async fn list_volume_tiers(
-            &self,
-            request: tonic::Request<super::ListByVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeTiers>, tonic::Status>;
-        /// Sets up or changes a tier. No volume moves.
-        async fn set_tier(
-            &self,
-            request: tonic::Request<super::SetTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Removes the settings of a tier. Its volumes stay where they are.
-        async fn unset_tier(
-            &self,
-            request: tonic::Request<super::UnsetTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Moves a volume to another tier. A cold volume is recalled.
-        async fn move_to_tier(
-            &self,
-            request: tonic::Request<super::MoveToTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Brings a cold volume back into the pool that it has left. A provisioner can give up no data, and its request
-        /// joins a recall that is under way.
-        async fn recall_volume(
-            &self,
-            request: tonic::Request<super::RecallVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Lists the lifecycle rules.
-        async fn list_lifecycle_rules(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::LifecycleRules>, tonic::Status>;
-        /// Creates or replaces a lifecycle rule. The rules are next applied an hour later.
-        async fn set_lifecycle_rule(
-            &self,
-            request: tonic::Request<super::SetLifecycleRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Enables or disables a lifecycle rule.
-        async fn enable_lifecycle_rule(
-            &self,
-            request: tonic::Request<super::EnableLifecycleRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Deletes a lifecycle rule. The volumes stay where they are.
-        async fn delete_lifecycle_rule(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Returns what the lifecycle rules ask for. Nothing is changed.
-        async fn plan_lifecycle(
-            &self,
-            request: tonic::Request<super::PlanLifecycleRequest>,
-        ) -> std::result::Result<tonic::Response<super::LifecyclePlan>, tonic::Status>;
-        /// Applies the lifecycle rules now.
-        async fn run_lifecycle(
-            &self,
-            request: tonic::Request<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Lists everything that deletes or overwrites data by itself, and says whether it is paused.
-        async fn show_review(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Review>, tonic::Status>;
-        /// Ends the pause of automatic deletions and overwrites that a restore of the metadata begins.
-        async fn resume_cluster(
-            &self,
-            request: tonic::Request<super::ResumeClusterRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Ends the warning that no backup policy selects a volume any more.
-        async fn release_from_backups(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Returns the settings of the read caches.
-        async fn show_cache(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::CacheConfig>, tonic::Status>;
-        /// Changes settings of the read caches.
-        async fn set_cache(
-            &self,
-            request: tonic::Request<super::SetCacheRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Empties all read caches within a few seconds.
-        async fn clear_cache(
-            &self,
-            request: tonic::Request<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Deletes a record that metad cannot read, by its key. Backups are paused while there is one.
-        async fn discard_record(
-            &self,
-            request: tonic::Request<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Deletes a snapshot, or moves a volume to the trash, provided that a lifecycle rule asks for it now.
-        async fn delete_by_rule(
-            &self,
-            request: tonic::Request<super::DeleteByRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Queues work that a backup daemon has found, together with changes of records.
-        async fn submit_work(
-            &self,
-            request: tonic::Request<super::SubmitWorkRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Lists the data keys, and checks whether each metad can unwrap them.
-        async fn list_keys(
-            &self,
-            request: tonic::Request<super::ListKeysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Keys>, tonic::Status>;
-        /// Wraps all data keys with the newest wrapping key. No data is rewritten.
-        async fn rotate_keys(
-            &self,
-            request: tonic::Request<super::RotateKeysRequest>,
-        ) -> std::result::Result<tonic::Response<super::KeysRotated>, tonic::Status>;
-        /// Returns the wrapped data keys as a file.
-        async fn export_keys(
-            &self,
-            request: tonic::Request<super::ExportKeysRequest>,
-        ) -> std::result::Result<tonic::Response<super::KeyExport>, tonic::Status>;
-        /// Adds the keys of an export, and wraps them with the newest wrapping key.
-        async fn import_keys(
-            &self,
-            request: tonic::Request<super::KeyExport>,
-        ) -> std::result::Result<tonic::Response<super::KeysImported>, tonic::Status>;
-        /// Destroys a data key that no volume needs.
-        async fn erase_key(
-            &self,
-            request: tonic::Request<super::EraseKeyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Creates a volume.
-        async fn create_volume(
-            &self,
-            request: tonic::Request<super::CreateVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status>;
-        /// Lists all volumes.
-        async fn list_volumes(
-            &self,
-            request: tonic::Request<super::ListVolumesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Volumes>, tonic::Status>;
-        /// Returns one volume and a range of its chunks.
-        async fn show_volume(
-            &self,
-            request: tonic::Request<super::ShowVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeDetail>, tonic::Status>;
-        /// Waits up to one second for a volume to reach a state. To wait longer, call it repeatedly.
-        async fn wait_volume(
-            &self,
-            request: tonic::Request<super::WaitVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConditionResponse>,
-            tonic::Status,
-        >;
-        /// Changes the size of a volume. Growing returns at once, and the volume's session completes it. Shrinking
-        /// starts a job, which ends when the size is set or when data is found beyond the new end.
-        async fn resize_volume(
-            &self,
-            request: tonic::Request<super::ResizeVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeResized>, tonic::Status>;
-        /// Renames a volume. Fails while a guest is attached.
-        async fn rename_volume(
-            &self,
-            request: tonic::Request<super::RenameVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Changes settings of a volume, which may be attached. Replicas are added or removed in the background.
-        async fn set_volume(
-            &self,
-            request: tonic::Request<super::SetVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Disconnects the volume's NBD clients so that they reconnect and learn its new size. If `reached` is
-        /// false, the session does not know the new size yet and the caller should retry.
-        async fn reconnect_volume(
-            &self,
-            request: tonic::Request<super::ReconnectVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConditionResponse>,
-            tonic::Status,
-        >;
-        /// Allows a node to open a volume that is attached elsewhere, for live migration. If `reached` is false, the
-        /// volume is not attached elsewhere.
-        async fn migrate_volume(
-            &self,
-            request: tonic::Request<super::MigrateVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConditionResponse>,
-            tonic::Status,
-        >;
-        /// Moves a volume to the trash for the time given by the `trash` setting, or erases it immediately.
-        async fn delete_volume(
-            &self,
-            request: tonic::Request<super::DeleteVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeDeleted>, tonic::Status>;
-        /// Lists replicas that no volume needs, by drive, and the volumes that a recovery found.
-        async fn list_orphans(
-            &self,
-            request: tonic::Request<super::ListOrphansRequest>,
-        ) -> std::result::Result<tonic::Response<super::OrphanList>, tonic::Status>;
-        /// Lists the volumes in the trash.
-        async fn list_trash(
-            &self,
-            request: tonic::Request<super::ListTrashRequest>,
-        ) -> std::result::Result<tonic::Response<super::Trash>, tonic::Status>;
-        /// Restores a volume from the trash.
-        async fn restore_volume(
-            &self,
-            request: tonic::Request<super::RestoreVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status>;
-        /// Erases a volume in the trash before its retention ends.
-        async fn purge_volume(
-            &self,
-            request: tonic::Request<super::PurgeVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lets a volume resume service although writes that were not flushed before a power failure may be lost.
-        async fn accept_loss(
-            &self,
-            request: tonic::Request<super::AcceptLossRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Describes what `AcceptStale` would give up. It fails for the same reasons, and changes nothing.
-        async fn plan_accept_stale(
-            &self,
-            request: tonic::Request<super::PlanAcceptStaleRequest>,
-        ) -> std::result::Result<tonic::Response<super::StalePlan>, tonic::Status>;
-        /// Makes the most recent stale replica in-sync for each chunk whose in-sync replicas are all lost.
-        async fn accept_stale(
-            &self,
-            request: tonic::Request<super::AcceptStaleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Creates a copy-on-write clone of a snapshot. When the source is a volume, its current state is sealed
-        /// first, which takes at most a few seconds.
-        async fn clone_volume(
-            &self,
-            request: tonic::Request<super::CloneVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status>;
-        /// Rolls a volume back to one of its snapshots. Fails while a guest is attached.
-        async fn rollback_volume(
-            &self,
-            request: tonic::Request<super::RollbackVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Returns volumes to their state of a past minute, either all of them or none. Their current contents are kept in
-        /// snapshots. Fails while one of them is in use. `CloneVolume` clones a minute instead.
-        async fn rewind_volumes(
-            &self,
-            request: tonic::Request<super::RewindVolumesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
-        async fn create_policy(
-            &self,
-            request: tonic::Request<super::CreatePolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists snapshot policies.
-        async fn list_policies(
-            &self,
-            request: tonic::Request<super::ListPoliciesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Policies>, tonic::Status>;
-        /// Deletes a snapshot policy.
-        async fn delete_policy(
-            &self,
-            request: tonic::Request<super::DeletePolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Attaches a snapshot policy to a volume, or detaches it.
-        async fn attach_policy(
-            &self,
-            request: tonic::Request<super::AttachPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Limits the number of snapshots of a volume.
-        async fn set_quota(
-            &self,
-            request: tonic::Request<super::SetQuotaRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Allows a user to open a volume and its snapshots with NBD over TCP. It replaces an earlier grant.
-        async fn grant_volume(
-            &self,
-            request: tonic::Request<super::GrantVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Removes a user's grant for a volume, if there is one, which ends the user's connections to it.
-        async fn revoke_volume(
-            &self,
-            request: tonic::Request<super::RevokeVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Makes the volume's session read and compare all replicas, and opens a session if there is none. Repeat
-        /// the call with the same request id until `finished` is true.
-        async fn verify_volume(
-            &self,
-            request: tonic::Request<super::VerifyVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Verification>, tonic::Status>;
-        /// Measures the space that a volume and its snapshots occupy. The nodes count in the background, so repeat
-        /// the call with the same request id until `finished` is true.
-        async fn measure_volume(
-            &self,
-            request: tonic::Request<super::MeasureVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeSpace>, tonic::Status>;
-        /// Returns the properties of a volume, each with the source of its value.
-        async fn get_properties(
-            &self,
-            request: tonic::Request<super::GetPropertiesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VolumeProperties>,
-            tonic::Status,
-        >;
-        /// Creates or changes a project.
-        async fn set_project(
-            &self,
-            request: tonic::Request<super::SetDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Deletes a project that has no volumes, not even in the trash.
-        async fn delete_project(
-            &self,
-            request: tonic::Request<super::DeleteDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Returns one project with its properties and its usage.
-        async fn show_project(
-            &self,
-            request: tonic::Request<super::ShowProjectRequest>,
-        ) -> std::result::Result<tonic::Response<super::Definition>, tonic::Status>;
-        /// Lists the projects.
-        async fn list_projects(
-            &self,
-            request: tonic::Request<super::ListDefinitionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Projects>, tonic::Status>;
-        /// Creates or changes a class.
-        async fn set_class(
-            &self,
-            request: tonic::Request<super::SetDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Deletes a class that is not in use, or resets a preset.
-        async fn delete_class(
-            &self,
-            request: tonic::Request<super::DeleteDefinitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists the classes, including the presets.
-        async fn list_classes(
-            &self,
-            request: tonic::Request<super::ListDefinitionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Classes>, tonic::Status>;
-        /// Starts a job that copies a clone's inherited data until the clone no longer needs its parent. If such a
-        /// job is already running, returns that job.
-        async fn flatten_volume(
-            &self,
-            request: tonic::Request<super::FlattenVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status>;
-        /// Lists background jobs.
-        async fn list_jobs(
-            &self,
-            request: tonic::Request<super::ListJobsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Jobs>, tonic::Status>;
-        /// Server streaming response type for the WatchJobs method.
-        type WatchJobsStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::Jobs, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams the list of jobs.
-        async fn watch_jobs(
-            &self,
-            request: tonic::Request<super::ListJobsRequest>,
-        ) -> std::result::Result<tonic::Response<Self::WatchJobsStream>, tonic::Status>;
-        /// Returns one job.
-        async fn show_job(
-            &self,
-            request: tonic::Request<super::ShowJobRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status>;
-        /// Server streaming response type for the WatchJob method.
-        type WatchJobStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::Job, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams the state of a job until the job has ended.
-        async fn watch_job(
-            &self,
-            request: tonic::Request<super::ShowJobRequest>,
-        ) -> std::result::Result<tonic::Response<Self::WatchJobStream>, tonic::Status>;
-        /// Cancels a running job.
-        async fn cancel_job(
-            &self,
-            request: tonic::Request<super::CancelJobRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Creates snapshots and returns when all are sealed, which takes at most a few seconds. Several names form
-        /// a group: either all are sealed at the same instant, or none is created.
-        async fn create_snapshots(
-            &self,
-            request: tonic::Request<super::CreateSnapshotsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status>;
-        /// Lists snapshots.
-        async fn list_snapshots(
-            &self,
-            request: tonic::Request<super::ListSnapshotsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status>;
-        /// Returns one snapshot.
-        async fn show_snapshot(
-            &self,
-            request: tonic::Request<super::ShowSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status>;
-        /// Renames a snapshot.
-        async fn rename_snapshot(
-            &self,
-            request: tonic::Request<super::RenameSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Deletes a snapshot.
-        async fn delete_snapshot(
-            &self,
-            request: tonic::Request<super::DeleteSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Sets or clears the time until which a snapshot cannot be deleted.
-        async fn protect_snapshot(
-            &self,
-            request: tonic::Request<super::ProtectSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Sets and removes labels of a snapshot.
-        async fn label_snapshot(
-            &self,
-            request: tonic::Request<super::LabelSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lets a host of a container orchestrator use a volume. While the volume is published for writing, only that
-        /// host can attach it. The call fails if another guest has it attached.
-        async fn publish_volume(
-            &self,
-            request: tonic::Request<super::PublishVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Takes a volume from a host, if it has it. A host that writes loses its session, and is fenced for good.
-        async fn unpublish_volume(
-            &self,
-            request: tonic::Request<super::UnpublishVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Waits until the host of a block device must freeze or thaw its file systems for a snapshot.
-        async fn await_freeze(
-            &self,
-            request: tonic::Request<super::AwaitFreezeRequest>,
-        ) -> std::result::Result<tonic::Response<super::FreezeOrder>, tonic::Status>;
-        /// Tells the leader that a host is running. A mapping service that has devices calls it every 5 seconds.
-        async fn report_host(
-            &self,
-            request: tonic::Request<super::ReportHostRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Takes a volume from a host that is dead. Unlike `UnpublishVolume`, it fails with error E2509 if the host has
-        /// reported within 30 seconds, or still has the session of a volume.
-        async fn fence_host(
-            &self,
-            request: tonic::Request<super::FenceHostRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Sets the ticket with which the host that writes opens a published volume.
-        async fn claim_volume(
-            &self,
-            request: tonic::Request<super::ClaimVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Deletes a volume, and leaves its snapshots and clones usable. A volume with snapshots, other than those of
-        /// policies, is renamed to `NAME.deleted-ID`. Once it has none, it goes to the trash, which keeps it for its clones.
-        async fn retire_volume(
-            &self,
-            request: tonic::Request<super::RetireVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Deletes a snapshot even if it has clones. Its data is freed when the last of them is deleted or flattened.
-        async fn release_snapshot(
-            &self,
-            request: tonic::Request<super::ReleaseSnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists the nodes with their free capacity and their addresses for NBD.
-        async fn describe_storage(
-            &self,
-            request: tonic::Request<super::DescribeStorageRequest>,
-        ) -> std::result::Result<tonic::Response<super::Storage>, tonic::Status>;
-    }
-    /// Manages the cluster, its nodes, drives, volumes and snapshots.
-    ///
-    /// Every metad serves this API, but only the leader handles requests unless a call states otherwise. The
-    /// others return UNAVAILABLE with `ErrorDetail.leader` set. Reads are linearizable. Most requests that change
-    /// state carry a request id, which makes it safe to retry them.
-    /// On its local socket, a metad forwards requests to the leader instead. Over TCP, the client needs the
-    /// certificate of a metad or of a user. The option `callers` says which roles may make each call.
-    ///
-    /// A `Watch` call sends a message at once, soon after a change, and at least every two seconds. Its stream ends with an
-    /// error if the leader changes or the caller loses its access. The client then calls it again.
-    ///
-    /// Every call that changes state can be a dry run. If the request has the header `blockd-dry-run`, metad changes
-    /// nothing, and returns either the call's real error or ABORTED with that header set to `passed`.
-    #[derive(Debug)]
-    pub struct ClusterServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ClusterServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ClusterServiceServer<T>
-    where
-        T: ClusterService,
-        B: Body<Data = Bytes> + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/blockd.v1.ClusterService/Metad" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::metad(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/Token" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::token(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CancelTokens" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::cancel_tokens(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListMetads" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_metads(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AddMetad" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::add_metad(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetMetadAddresses" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_metad_addresses(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RemoveMetad" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::remove_metad(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CreateUser" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::create_user(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListUsers" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_users(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteUser" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_user(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/InviteUser" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::invite_user(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetUser" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_user(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowAccount" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_account(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetPassword" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_password(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/OfferTotp" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::offer_totp(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetTotp" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_totp(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowLoginSettings" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_login_settings(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetOidc" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_oidc(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetHttpsCertificate" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_https_certificate(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/LogIn" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::log_in(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/LogInWithOidc" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::log_in_with_oidc(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReadSite" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::read_site(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RotateCa" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::rotate_ca(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/Backup" => {
-                    #[allow(non_camel_case_types)]
-                    struct BackupSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::ServerStreamingService<super::BackupRequest>
-                    for BackupSvc<T> {
-                        type Response = super::BackupPart;
-                        type ResponseStream = T::BackupStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BackupRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::backup(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BackupSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/blockd.v1.ClusterService/AdoptVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::adopt_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DiscardFound" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::discard_found(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/LoseDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::lose_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/Status" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::status(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/WatchStatus" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchStatusSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::ServerStreamingService<super::StatusRequest>
-                    for WatchStatusSvc<T> {
-                        type Response = super::ClusterStatus;
-                        type ResponseStream = T::WatchStatusStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StatusRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::watch_status(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchStatusSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/blockd.v1.ClusterService/GetConfig" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::get_config(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetConfig" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_config(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListEvents" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_events(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/WatchEvents" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchEventsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::ServerStreamingService<super::ListEventsRequest>
-                    for WatchEventsSvc<T> {
-                        type Response = super::Events;
-                        type ResponseStream = T::WatchEventsStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListEventsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::watch_events(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchEventsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/blockd.v1.ClusterService/ListAudit" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_audit(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RecordAudit" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::record_audit(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/Sample" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::sample(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/WatchSamples" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchSamplesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::ServerStreamingService<super::SampleRequest>
-                    for WatchSamplesSvc<T> {
-                        type Response = super::ClusterSample;
-                        type ResponseStream = T::WatchSamplesStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SampleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::watch_samples(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchSamplesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/blockd.v1.ClusterService/Examine" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::examine(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/Diagnose" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::diagnose(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ApplyConfig" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::apply_config(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ExportConfig" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::export_config(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CreateApiToken" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::create_api_token(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListApiTokens" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_api_tokens(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RevokeApiToken" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::revoke_api_token(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CheckApiToken" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::check_api_token(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetAlertTarget" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_alert_target(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListAlertTargets" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_alert_targets(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/TestAlertTarget" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::test_alert_target(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RemoveAlertTarget" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::remove_alert_target(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListNodes" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_nodes(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowNode" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_node(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AddNode" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::add_node(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DrainNode" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::drain_node(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RemoveNode" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::remove_node(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RenameNode" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::rename_node(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReadmitNode" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::readmit_node(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RevokeNode" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::revoke_node(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListVersions" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_versions(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetMaintenance" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_maintenance(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CheckStop" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::check_stop(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AddDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::add_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListDrives" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_drives(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DrainDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::drain_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/GrowDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::grow_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListDevices" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_devices(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AddDevice" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::add_device(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReplaceDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::replace_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/PlanProcedure" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::plan_procedure(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/StartProcedure" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::start_procedure(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/Balance" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::balance(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListPools" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_pools(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowCapacity" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_capacity(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AssignDrives" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::assign_drives(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeletePool" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_pool(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetDriveMedia" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_drive_media(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReserveSpace" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::reserve_space(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/MoveVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::move_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RemoveDrive" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::remove_drive(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListRecords" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_records(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CommitRecords" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::commit_records(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListRepositories" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_repositories(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowRepositoryAccess" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_repository_access(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowMetadataKey" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_metadata_key(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ConfirmMetadataKey" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::confirm_metadata_key(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AddRepository" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::add_repository(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetRepository" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_repository(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RemoveRepository" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::remove_repository(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ScanRepository" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::scan_repository(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListBackups" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_backups(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListLatestBackups" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_latest_backups(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowCoverage" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_coverage(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListDrills" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_drills(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListBackupDaemons" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_backup_daemons(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/StartBackup" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::start_backup(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/StartRestore" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::start_restore(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/StartDrill" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::start_drill(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/VerifyBackups" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::verify_backups(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/PruneBackups" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::prune_backups(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteBackups" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_backups(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListBackupPolicies" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_backup_policies(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetBackupPolicy" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_backup_policy(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteBackupPolicy" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_backup_policy(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RunBackupPolicy" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::run_backup_policy(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListStandbys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_standbys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AddStandbys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::add_standbys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SyncStandbys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::sync_standbys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/PromoteStandbys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::promote_standbys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RemoveStandbys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::remove_standbys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListTiers" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_tiers(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListVolumeTiers" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_volume_tiers(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetTier" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_tier(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/UnsetTier" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::unset_tier(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/MoveToTier" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::move_to_tier(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RecallVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::recall_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListLifecycleRules" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_lifecycle_rules(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetLifecycleRule" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_lifecycle_rule(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/EnableLifecycleRule" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::enable_lifecycle_rule(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteLifecycleRule" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_lifecycle_rule(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/PlanLifecycle" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::plan_lifecycle(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RunLifecycle" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::run_lifecycle(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowReview" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_review(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ResumeCluster" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::resume_cluster(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReleaseFromBackups" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::release_from_backups(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowCache" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_cache(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetCache" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_cache(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ClearCache" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::clear_cache(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DiscardRecord" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::discard_record(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteByRule" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_by_rule(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SubmitWork" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::submit_work(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListKeys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_keys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RotateKeys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::rotate_keys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ExportKeys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::export_keys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ImportKeys" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::import_keys(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/EraseKey" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::erase_key(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CreateVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::create_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListVolumes" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_volumes(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/WaitVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::wait_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ResizeVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::resize_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RenameVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::rename_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReconnectVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::reconnect_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/MigrateVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::migrate_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListOrphans" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_orphans(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListTrash" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_trash(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RestoreVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::restore_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/PurgeVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::purge_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AcceptLoss" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::accept_loss(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/PlanAcceptStale" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::plan_accept_stale(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AcceptStale" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::accept_stale(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CloneVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::clone_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RollbackVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::rollback_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RewindVolumes" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::rewind_volumes(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CreatePolicy" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::create_policy(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListPolicies" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_policies(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeletePolicy" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_policy(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AttachPolicy" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::attach_policy(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetQuota" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_quota(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/GrantVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::grant_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RevokeVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::revoke_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/VerifyVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::verify_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/MeasureVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::measure_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/GetProperties" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::get_properties(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetProject" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_project(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteProject" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_project(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowProject" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_project(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListProjects" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_projects(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetClass" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_class(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteClass" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_class(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListClasses" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_classes(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/FlattenVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::flatten_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListJobs" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_jobs(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/WatchJobs" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchJobsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::ServerStreamingService<super::ListJobsRequest>
-                    for WatchJobsSvc<T> {
-                        type Response = super::Jobs;
-                        type ResponseStream = T::WatchJobsStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListJobsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::watch_jobs(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchJobsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/blockd.v1.ClusterService/ShowJob" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_job(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/WatchJob" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchJobSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::ServerStreamingService<super::ShowJobRequest>
-                    for WatchJobSvc<T> {
-                        type Response = super::Job;
-                        type ResponseStream = T::WatchJobStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowJobRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::watch_job(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchJobSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/blockd.v1.ClusterService/CancelJob" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::cancel_job(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/CreateSnapshots" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::create_snapshots(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ListSnapshots" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::list_snapshots(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowSnapshot" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_snapshot(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RenameSnapshot" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::rename_snapshot(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DeleteSnapshot" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::delete_snapshot(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ProtectSnapshot" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::protect_snapshot(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/LabelSnapshot" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::label_snapshot(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/PublishVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::publish_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/UnpublishVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::unpublish_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/AwaitFreeze" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::await_freeze(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReportHost" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::report_host(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/FenceHost" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::fence_host(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ClaimVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::claim_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/RetireVolume" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::retire_volume(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ReleaseSnapshot" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::release_snapshot(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/DescribeStorage" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::describe_storage(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for ClusterServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "blockd.v1.ClusterService";
-    impl<T> tonic::server::NamedService for ClusterServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

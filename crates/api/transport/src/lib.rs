@@ -16,10 +16,9 @@ pub mod loopback;
 pub mod pki;
 pub mod tls;
 pub mod tokens;
-mod unary;
+pub mod unary;
 
-pub use schema::audit;
-pub use schema::telemetry;
+pub use schema::{audit, telemetry};
 
 /// Generated messages, clients and servers of the `blockd.v1` package.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]

@@ -14,7 +14,7 @@ use tonic::codegen::{Body as HttpBody, BoxFuture, StdError, http};
 use tonic::{Request, Response, Status};
 
 /// The codec that leaves messages encoded.
-struct Raw;
+pub struct Raw;
 
 impl Codec for Raw {
     type Encode = Bytes;
@@ -54,7 +54,12 @@ fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-fn decode<M: Message + Default>(encoded: &[u8]) -> Result<M, Status> {
+/// Decodes a message.
+///
+/// # Errors
+///
+/// Fails if it is malformed.
+pub fn decode<M: Message + Default>(encoded: &[u8]) -> Result<M, Status> {
     M::decode(encoded).map_err(malformed)
 }
 
@@ -81,10 +86,13 @@ fn not_ready(error: impl Into<StdError>) -> Status {
 }
 
 /// The most bytes of a request and of a response.
-type Limits = (Option<usize>, Option<usize>);
-type Handler = Box<dyn FnOnce(Request<Bytes>) -> BoxFuture<Response<Bytes>, Status> + Send>;
-type Served = BoxFuture<http::Response<Body>, Infallible>;
+pub type Limits = (Option<usize>, Option<usize>);
+/// Turns an encoded request into an encoded response.
+pub type Handler = Box<dyn FnOnce(Request<Bytes>) -> BoxFuture<Response<Bytes>, Status> + Send>;
+/// The HTTP response to a call.
+pub type Served = BoxFuture<http::Response<Body>, Infallible>;
 
+/// Serves one call with `handler`.
 pub(crate) fn serve<
     M: Message + Default,
     R: Message,
@@ -105,7 +113,13 @@ pub(crate) fn serve<
     serve_encoded(request, limits, handler)
 }
 
-fn serve_encoded(request: http::Request<Body>, limits: Limits, handler: Handler) -> Served {
+/// Serves one call with `handler`, and leaves the messages encoded.
+///
+/// # Panics
+///
+/// Never, because tonic calls the handler once.
+#[must_use]
+pub fn serve_encoded(request: http::Request<Body>, limits: Limits, handler: Handler) -> Served {
     let mut handler = Some(handler);
     let service =
         tower::service_fn(move |request| handler.take().expect("the call has one request")(request));

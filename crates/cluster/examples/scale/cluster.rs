@@ -2,12 +2,14 @@
 
 use crate::session::Session;
 use cluster::{
-    AdminRequest, AdminResponse, Command, MetaState, Op, Response, Service, ServiceEffect, ServiceEvent,
+    AdminResponse, Command, Inputs, MetaState, Op, Request, Response, Service, ServiceEffect, ServiceEvent,
     Setting, Token,
 };
 use proto::compat::FeatureLevel;
 use proto::control::{DriveStatus, MetaRequest, MetaResponse, SessionKind, VolumeRef, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, LogIndex, MountId, NodeId, ProcessNumber, RequestId, Span, Time};
+use schema::calls::Method;
+use schema::{rpc, v1};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const DRIVES_PER_NODE: u64 = 2;
@@ -54,12 +56,15 @@ impl Cluster {
             let name = format!("node-{}", node.0);
             let address = format!("host-{}:7000", node.0);
             let identity = node.0.into();
-            cluster.admin(AdminRequest::NodeAdd { name, zone: String::new(), address, identity });
+            let op = Op::NodeAdd { name, zone: String::new(), address, identity };
+            cluster.admin(ServiceEvent::Submit { token: Token(0), id: None, dry_run: None, op });
             for drive in drives_of(node) {
                 let path = drive.to_string();
                 let mounts = vec![MountId(1)];
                 let replicas = Vec::new();
-                cluster.admin(AdminRequest::DriveAdd { node, drive, capacity, path: path.clone() });
+                let add =
+                    v1::AddDriveToNodeRequest { node: node.0, drive: drive.0, capacity, path: path.clone() };
+                cluster.call(rpc::AddDrive, add);
                 cluster.request(
                     node,
                     MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path },
@@ -135,8 +140,14 @@ impl Cluster {
         reply
     }
 
-    pub fn admin(&mut self, request: AdminRequest) -> AdminResponse {
-        match self.send(ServiceEvent::Admin { token: Token(0), id: None, request }) {
+    /// Makes a call that must succeed at once. The response stays encoded, because decoding is the client's work.
+    pub fn call<M: Method>(&mut self, method: M, message: M::Request) -> AdminResponse {
+        let request = Box::new(Request::new(method, message));
+        self.admin(ServiceEvent::Call { token: Token(0), request, dry_run: None, inputs: Inputs::default() })
+    }
+
+    fn admin(&mut self, event: ServiceEvent) -> AdminResponse {
+        match self.send(event) {
             Some(ServiceEffect::RespondToAdmin { response: Some(Ok(response)), .. }) => response,
             other => panic!("the request failed: {other:?}"),
         }

@@ -2,9 +2,9 @@
 
 use crate::cluster::{Cluster, DOWN_OUT, DRIVES_PER_NODE, HEARTBEAT_EVERY, drives_of};
 use crate::{Results, cpu_seconds, session};
-use cluster::{AdminRequest, Class};
 use proto::limits::{CHUNK_SHIFT_DEFAULT, DOWN_OUT_DEFAULT, HEARTBEAT_INTERVAL};
 use proto::{BranchId, DriveId, NodeId, Span};
+use schema::{rpc, v1};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DRIVE_BYTES: u64 = 1_920_000_000_000;
@@ -39,16 +39,8 @@ fn fill(cluster: &mut Cluster) {
             // The last volume takes only what is left.
             let size = size.min(((wanted - stored) / 3 * 100 / percent + 1).next_multiple_of(1 << 30));
             let name = format!("volume-{}", cluster.state.volumes().len());
-            let class = Class::of_copies(3);
-            let config = Default::default();
-            cluster.admin(AdminRequest::VolumeCreate {
-                name,
-                size,
-                chunk_shift: None,
-                class,
-                prefer: None,
-                config,
-            });
+            let create = v1::CreateVolumeRequest { name, size, copies: 3, ..Default::default() };
+            cluster.call(rpc::CreateVolume, create);
             let branch = BranchId(cluster.state.header().last_branch);
             cluster.replica_bytes.insert(branch, (percent << CHUNK_SHIFT_DEFAULT) / 100);
             stored += size * percent / 100 * 3;

@@ -9,11 +9,12 @@ use cluster::core::commands::command::Plan;
 use cluster::core::membership::rows::DownCause;
 use cluster::core::placement::planner::placement::{Candidate, Placer};
 use cluster::core::placement::pools::PoolOp;
-use cluster::{AdminRequest, AdminResponse, Class, MetaState, Op, Response, Setting};
+use cluster::features::snapshots;
+use cluster::{Class, MetaState, Op, Response, Setting};
 use proto::control::{MetaResponse, SessionKind, VolumeRef};
 use proto::limits::{CHUNK_SHIFT_DEFAULT, DOWN_OUT_DEFAULT};
 use proto::{BranchId, Geometry, NodeId, Span};
-use schedule::Retention;
+use schema::{rpc, v1};
 
 const NODES: u32 = 100;
 const DRIVE_BYTES: u64 = 16 << 40;
@@ -61,7 +62,7 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
             replacements: Vec::new(),
         });
         cluster.apply(Op::Detach { branch, epoch, clean: true });
-        let policy = *cluster.state.policies().keys().next().expect("the caller created one");
+        let policy = *snapshots::policies(&cluster.state).keys().next().expect("the caller created one");
         cluster.apply(Op::PolicyAttach { policy, volume });
         attach(cluster, branch);
     }
@@ -107,10 +108,8 @@ fn mean_ms(mut work: impl FnMut()) -> f64 {
 
 /// Returns the time of `status`, and the number of degraded volumes that it reports.
 fn status(cluster: &mut Cluster) -> (f64, f64) {
-    let AdminResponse::Cluster(view) = cluster.admin(AdminRequest::ClusterStatus) else {
-        panic!("no status")
-    };
-    (mean_ms(|| drop(cluster.admin(AdminRequest::ClusterStatus))), view.volumes_unhealthy.into())
+    let view = cluster.call(rpc::Status, Default::default()).message(rpc::Status).expect("a status");
+    (mean_ms(|| drop(cluster.call(rpc::Status, Default::default()))), view.volumes_unhealthy.into())
 }
 
 /// Returns the share of a core that the leader uses without any request, in percent.
@@ -124,10 +123,13 @@ fn background_percent(cluster: &mut Cluster) -> f64 {
 pub fn measure(volumes: u32) -> Results {
     let mut cluster = Cluster::new(NODES, DRIVE_BYTES);
     cluster.apply(Op::SettingSet { setting: Setting::DownOut(DOWN_OUT_DEFAULT.as_millis()) });
-    let retention = Retention { last: 7, ..Retention::default() };
-    let name = "daily".into();
-    let schedules = vec!["0 3 * * *".into()];
-    cluster.admin(AdminRequest::PolicyCreate { name, schedules, jitter_ms: 0, retention });
+    let policy = v1::CreatePolicyRequest {
+        name: "daily".into(),
+        schedules: vec!["0 3 * * *".into()],
+        retention: Some(v1::Retention { last: 7, ..Default::default() }),
+        ..Default::default()
+    };
+    cluster.call(rpc::CreatePolicy, policy);
     let memory_before = resident_mib();
     create_volumes(&mut cluster, volumes);
     let pool = "named".into();
@@ -145,7 +147,7 @@ pub fn measure(volumes: u32) -> Results {
 
     let healthy = status(&mut cluster);
     let idle = background_percent(&mut cluster);
-    let listing = cpu_seconds(|| drop(cluster.admin(AdminRequest::VolumeList)));
+    let listing = cpu_seconds(|| drop(cluster.call(rpc::ListVolumes, Default::default())));
     kill(&mut cluster, 1..=1);
     let one_down = status(&mut cluster);
     let degraded = background_percent(&mut cluster);

@@ -3,7 +3,7 @@
 pub mod access;
 pub mod backups;
 pub(crate) mod health;
-pub(crate) mod hosts;
+pub mod hosts;
 pub mod keys;
 pub mod projects;
 pub mod publications;
@@ -11,3 +11,34 @@ pub mod rewind;
 pub mod snapshots;
 mod tiers;
 pub mod volumes;
+
+use crate::registry::{Feature, Registered, Registry};
+
+macro_rules! features {
+    ($($name:ident),+) => {
+        /// The volatile state of every feature.
+        #[derive(Debug, Default)]
+        pub(crate) struct Features {
+            /// Takes the place of a feature for the core's own calls.
+            pub none: (),
+            $($name: $name::Leader,)+
+        }
+
+        impl Features {
+            pub fn register(all: &mut Registered) {
+                $($name::Leader::register(&mut Registry::new(all, |features| &mut features.$name));)+
+            }
+
+            pub fn all(&self) -> impl Iterator<Item = &(dyn Feature + 'static)> {
+                [$(&self.$name as &dyn Feature),+].into_iter()
+            }
+
+            pub fn all_mut(&mut self) -> impl Iterator<Item = &mut (dyn Feature + 'static)> {
+                [$(&mut self.$name as &mut dyn Feature),+].into_iter()
+            }
+        }
+    };
+}
+
+// Background work and hooks run in this order.
+features!(volumes, projects, snapshots, rewind, backups, tiers, publications, hosts, health, access, keys);

@@ -4,9 +4,10 @@
 //! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
 //! seals and finish jobs. Tests inject faults through the public fields.
 
-use crate::core::calls::admin::{SnapshotName, SnapshotSpec};
+use crate::testing::requests::{create_request, setting_request};
+use crate::testing::{AdminResult, message_of};
 use crate::{
-    AdminRefusal, AdminRequest, AdminResponse, Class, Command, MetaState, Op, Proposal, Response, Service,
+    AdminRefusal, Caller, Class, Command, Inputs, MetaState, Op, Proposal, Request, Response, Service,
     ServiceEffect, ServiceEvent, Token,
 };
 use proto::control::health::{FileSystemSpace, Stall};
@@ -20,10 +21,14 @@ use proto::{
     BranchId, BranchViews, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, LogIndex, MemberState,
     MountId, NodeId, ProcessNumber, ReplicaLocation, RequestId, RetentionList, Span, Time,
 };
+use schema::calls::Method;
+use schema::roles::{Principal, Rights, Role};
+use schema::rpc;
 use schema::v1::{self, WaitFor};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A session as its node sees it.
+#[derive(Clone)]
 pub struct FakeSession {
     pub epoch: Epoch,
     pub kind: SessionKind,
@@ -39,7 +44,7 @@ pub struct FakeSession {
 }
 
 /// A node with one drive, or more after [`Fleet::add_further_drive`].
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct FakeNode {
     pub up: bool,
     /// The process number, incremented at each start.
@@ -110,7 +115,7 @@ pub struct Fleet {
     outstanding: BTreeMap<Token, (NodeId, Purpose)>,
     pub responses: BTreeMap<Token, MetaResponse>,
     /// Responses to admin requests. `None` means that the service was not the leader.
-    pub admin_responses: BTreeMap<Token, Option<Result<AdminResponse, AdminRefusal>>>,
+    pub admin_responses: BTreeMap<Token, Option<AdminResult>>,
     next_heartbeat: Time,
     /// The maximum number of chunks that a session changes per tick.
     pub fill: usize,
@@ -126,6 +131,10 @@ pub struct Fleet {
     pub damage: BTreeMap<NodeId, Vec<proto::control::BadBlockCount>>,
     /// Proposals fail while this is set.
     pub no_quorum: bool,
+    /// While set, proposals wait in `uncommitted`.
+    pub commits_stalled: bool,
+    /// The proposals for [`Fleet::commit_stalled`], in the order of the log.
+    pub uncommitted: Vec<(Proposal, Command)>,
     /// While set, sessions do not confirm seals.
     pub seals_stalled: bool,
     /// The branches whose sessions report that nothing was written.
@@ -150,6 +159,10 @@ pub struct Fleet {
     pub longest_step: u64,
     /// The size in bytes of the largest command.
     pub largest_command: usize,
+    /// The sender of administrative requests. Without one, they are not restricted.
+    pub caller: Option<Caller>,
+    /// The inputs for the next call, except for the random bytes.
+    pub next_inputs: Inputs,
 }
 
 /// Returns the id of node `n`'s drive in a [`Fleet`].
@@ -177,8 +190,8 @@ impl Fleet {
             ..Fleet::default()
         };
         fleet.event(ServiceEvent::BecameLeader);
-        let init = AdminRequest::ClusterInit { cluster: ClusterId(7), name: "c".into() };
-        fleet.admin(init).expect("the cluster is initialized");
+        let init = Op::ClusterInit { cluster: ClusterId(7), name: "c".into() };
+        fleet.submit(init).expect("the cluster is initialized");
         for n in 1..=nodes {
             fleet.add(n);
         }
@@ -200,23 +213,44 @@ impl Fleet {
         (fleet, branch)
     }
 
+    /// Returns an independent copy of the state and the nodes, with a new leader. Of the faults that concern the whole
+    /// fleet, it keeps only `job_blocker`.
+    pub fn fork(&self) -> Fleet {
+        let mut copy = Fleet {
+            state: self.state.clone(),
+            nodes: self.nodes.clone(),
+            now: self.now,
+            index: self.index,
+            token: self.token,
+            request: self.request,
+            fill: self.fill,
+            moved: self.moved,
+            replicas_left: self.replicas_left,
+            job_blocker: self.job_blocker,
+            ..Fleet::default()
+        };
+        copy.restart_metads();
+        copy.run(HEARTBEAT_INTERVAL);
+        copy
+    }
+
     pub fn node_mut(&mut self, n: u32) -> &mut FakeNode {
         self.nodes.get_mut(&NodeId(n)).expect("a known node")
     }
 
     /// Adds node `n` with its drive, and starts it.
     pub fn add(&mut self, n: u32) {
-        let add = AdminRequest::NodeAdd {
+        let add = Op::NodeAdd {
             name: format!("node-{n}"),
             zone: String::new(),
             address: format!("h{n}:1"),
             identity: u128::from(n),
         };
-        self.admin(add).expect("a node joins");
+        self.submit(add).expect("a node joins");
         let node = NodeId(n);
-        let drive = drive(n);
-        let add = AdminRequest::DriveAdd { node, drive, capacity: 1 << 40, path: "p".into() };
-        self.admin(add).expect("a drive is added");
+        let add =
+            v1::AddDriveToNodeRequest { node: n, drive: drive(n).0, capacity: 1 << 40, path: "p".into() };
+        self.call(rpc::AddDrive, add).expect("a drive is added");
         self.nodes.insert(node, FakeNode::default());
         self.start(n);
     }
@@ -230,8 +264,8 @@ impl Fleet {
     pub fn add_further_drive(&mut self, n: u32, drive: DriveId) {
         let node = NodeId(n);
         let capacity = 1 << 40;
-        self.admin(AdminRequest::DriveAdd { node, drive, capacity, path: "q".into() })
-            .expect("a drive is added");
+        let add = v1::AddDriveToNodeRequest { node: n, drive: drive.0, capacity, path: "q".into() };
+        self.call(rpc::AddDrive, add).expect("a drive is added");
         let mounts = vec![MountId(1)];
         let path = "q".into();
         self.send(
@@ -300,6 +334,9 @@ impl Fleet {
             let mut applied = false;
             while let Some(effect) = self.service.poll() {
                 match effect {
+                    ServiceEffect::Propose { proposal, command } if self.commits_stalled => {
+                        self.uncommitted.push((proposal, command));
+                    }
                     ServiceEffect::Propose { proposal, command } => {
                         let outcome = self.commit(proposal, &command);
                         applied |= matches!(outcome, ServiceEvent::Applied { .. });
@@ -339,50 +376,104 @@ impl Fleet {
         ServiceEvent::Applied { proposal, index, response }
     }
 
+    /// Commits the proposals that have waited so far.
+    pub fn commit_stalled(&mut self) {
+        for (proposal, command) in std::mem::take(&mut self.uncommitted) {
+            let outcome = self.commit(proposal, &command);
+            self.event(outcome);
+            self.event(ServiceEvent::StateChanged);
+        }
+    }
+
     fn next_token(&mut self) -> Token {
         self.token += 1;
         Token(self.token)
     }
 
-    /// Submits an admin request that may have to wait. The response appears in `admin_responses` under the
-    /// returned token.
-    pub fn submit(&mut self, id: u128, request: AdminRequest) -> Token {
+    /// Returns the token for an administrative request, and tells the service who sends it.
+    fn next_admin_token(&mut self) -> Token {
         let token = self.next_token();
-        self.event(ServiceEvent::Admin { token, id: Some(RequestId(id)), request });
+        if let Some(caller) = &self.caller {
+            self.service.set_caller(token, caller.clone());
+        }
         token
     }
 
-    /// Submits an admin request and returns the response. Panics if the response is not immediate.
-    pub fn admin(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
-        let token = self.next_token();
+    fn next_request_id(&mut self) -> RequestId {
         self.request += 1;
-        let id = Some(RequestId(self.request));
-        self.event(ServiceEvent::Admin { token, id, request });
-        self.admin_responses.remove(&token).expect("answered at once").expect("this is the leader")
+        // A safety snapshot is named after the first 32 bits.
+        RequestId(self.request << 96)
+    }
+
+    /// Delivers a call. It gets a new request ID unless it has one.
+    fn open_call(&mut self, request: Request, dry_run: Option<RequestId>) -> Token {
+        let token = self.next_admin_token();
+        let id = request.id().unwrap_or_else(|| self.next_request_id());
+        let mut inputs = std::mem::take(&mut self.next_inputs);
+        inputs.random[..8].copy_from_slice(&token.0.to_be_bytes());
+        let request = Box::new(request.with_id(Some(id)));
+        self.event(ServiceEvent::Call { token, request, dry_run, inputs });
+        token
+    }
+
+    #[track_caller]
+    fn take_response(&mut self, token: Token) -> AdminResult {
+        self.admin_responses.remove(&token).expect("the request is answered").expect("this is the leader")
+    }
+
+    /// Starts a call with the request ID `id`. The response appears in `admin_responses` under the returned token.
+    pub fn begin(&mut self, id: u128, request: Request) -> Token {
+        self.open_call(request.with_id(Some(RequestId(id))), None)
+    }
+
+    /// Makes a call and returns its response. Panics if the response is not immediate.
+    #[track_caller]
+    pub fn call<M: Method>(&mut self, method: M, message: M::Request) -> Result<M::Response, AdminRefusal> {
+        let response = self.admin(Request::new(method, message))?;
+        Ok(message_of(method, Ok(response)))
+    }
+
+    /// Makes a call without arguments, which must succeed.
+    #[track_caller]
+    pub fn read<M: Method>(&mut self, method: M) -> M::Response {
+        self.call(method, Default::default()).expect("the call succeeds")
+    }
+
+    /// Submits a command that metad would build itself, and returns its result.
+    #[track_caller]
+    pub fn submit(&mut self, op: Op) -> AdminResult {
+        let token = self.next_admin_token();
+        let id = Some(self.next_request_id());
+        self.event(ServiceEvent::Submit { token, id, dry_run: None, op });
+        self.take_response(token)
+    }
+
+    /// Like [`Fleet::call`], for a request of any type. The response stays encoded.
+    #[track_caller]
+    pub fn admin(&mut self, request: Request) -> AdminResult {
+        let token = self.open_call(request, None);
+        self.take_response(token)
     }
 
     /// Submits an admin request as part of the dry run `run`, and returns the response. Panics if the
     /// state changes.
-    pub fn dry_run(&mut self, run: u128, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
-        let token = self.next_token();
+    pub fn dry_run(&mut self, run: u128, request: Request) -> AdminResult {
         let before = self.state.clone();
-        let id = Some(RequestId(token.0.into()));
-        self.event(ServiceEvent::DryRun { token, run: RequestId(run), id, request });
+        let token = self.open_call(request, Some(RequestId(run)));
         let response = self.response(token, 5);
         assert!(self.state == before, "a dry run changes nothing");
         response
     }
 
     /// Runs until the request with this token has a response, and returns it.
-    pub fn response(&mut self, token: Token, secs: u64) -> Result<AdminResponse, AdminRefusal> {
+    pub fn response(&mut self, token: Token, secs: u64) -> AdminResult {
         self.until("answered", secs, |fleet| fleet.admin_responses.contains_key(&token));
-        self.admin_responses.remove(&token).expect("answered").expect("this is the leader")
+        self.take_response(token)
     }
 
     /// Like [`Fleet::admin`], for a request that waits for the next heartbeats.
-    pub fn admin_delayed(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
-        self.request += 1;
-        let token = self.submit(self.request, request);
+    pub fn admin_delayed(&mut self, request: Request) -> AdminResult {
+        let token = self.open_call(request, None);
         self.response(token, 2)
     }
 
@@ -927,7 +1018,7 @@ impl Fleet {
 
     /// Changes a cluster setting.
     pub fn set(&mut self, key: &str, value: &str) {
-        self.admin(AdminRequest::SettingSet { key: key.into(), value: value.into() }).expect("in range");
+        self.admin(setting_request(key, value)).expect("in range");
     }
 
     /// Returns the number of committed commands that placed new replicas of existing chunks.
@@ -936,27 +1027,42 @@ impl Fleet {
     }
 
     pub fn status(&mut self) -> v1::ClusterStatus {
-        match self.admin(AdminRequest::ClusterStatus) {
-            Ok(AdminResponse::Cluster(view)) => *view,
-            other => panic!("expected the cluster status: {other:?}"),
-        }
+        self.read(rpc::Status)
     }
 
     /// Returns the state of each job, and the reason why it is waiting or has failed.
     pub fn job_states(&mut self) -> Vec<(String, String)> {
-        match self.admin(AdminRequest::JobList) {
-            Ok(AdminResponse::Jobs(all)) => {
-                all.into_iter().map(|job| (job.state().to_string(), job.problem)).collect()
-            }
-            other => panic!("expected a job list: {other:?}"),
-        }
+        let jobs = self.read(rpc::ListJobs).jobs;
+        jobs.into_iter().map(|job| (job.state().to_string(), job.problem)).collect()
     }
 
     pub fn show(&mut self, name: &str) -> v1::Volume {
-        match self.admin(AdminRequest::VolumeShow { name: name.into() }) {
-            Ok(AdminResponse::Volume(v)) => *v,
-            other => panic!("not a volume: {other:?}"),
-        }
+        let request = v1::ShowVolumeRequest { name: name.into(), ..Default::default() };
+        let detail = self.call(rpc::ShowVolume, request).expect("the volume exists");
+        detail.volume.expect("the response describes the volume")
+    }
+
+    /// Returns whether a client that waits for this state of the volume is told that it has been reached.
+    pub fn wait_ends(&mut self, name: &str, state: WaitFor) -> Result<bool, AdminRefusal> {
+        let request = v1::WaitVolumeRequest { name: name.into(), state: state.into(), timeout_ms: 0 };
+        Ok(self.call(rpc::WaitVolume, request)?.reached)
+    }
+
+    /// Starts the measurement with this ID, or polls it if it is already running.
+    pub fn measure(&mut self, name: &str, id: u128) -> Result<v1::VolumeSpace, AdminRefusal> {
+        let request_id = id.to_be_bytes().to_vec();
+        self.call(rpc::MeasureVolume, v1::MeasureVolumeRequest { name: name.into(), request_id })
+    }
+
+    /// Returns the newest `limit` events, oldest first.
+    pub fn events(&mut self, limit: u32) -> Vec<v1::Event> {
+        let request = v1::ListEventsRequest { after: 0, limit };
+        self.call(rpc::ListEvents, request).expect("the request is valid").events
+    }
+
+    /// Returns the effect that stopping node `n` would have.
+    pub fn check_stop(&mut self, n: u32) -> v1::StopCheck {
+        self.call(rpc::CheckStop, v1::CheckStopRequest { node: format!("n{n}") }).expect("the node exists")
     }
 
     /// Returns the number of replicas of `branch` on node `n`, in any state.
@@ -966,50 +1072,9 @@ impl Fleet {
     }
 }
 
-/// Builds a request to clone volume `v`, or one of its snapshots, with default options.
-pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminRequest {
-    let source = "v".into();
-    let snapshot = snapshot.map(Into::into);
-    let name = name.into();
-    AdminRequest::VolumeClone {
-        source,
-        snapshot,
-        name,
-        size: None,
-        class: None,
-        prefer: None,
-        id,
-        config: Default::default(),
-    }
-}
-
-/// Builds a request to delete a volume with its snapshots.
-pub fn delete_request(name: &str, skip_trash: bool, allow_clones: bool) -> AdminRequest {
-    AdminRequest::VolumeDelete {
-        name: name.into(),
-        force: None,
-        with_snapshots: true,
-        skip_trash,
-        allow_clones,
-    }
-}
-
-/// Builds a request to create a volume of `size` bytes with `copies` replicas.
-pub fn create_request(name: &str, size: u64, chunk_shift: Option<u8>, copies: u8) -> AdminRequest {
-    let class = Class::of_copies(copies);
-    AdminRequest::VolumeCreate {
-        name: name.into(),
-        size,
-        chunk_shift,
-        class,
-        prefer: None,
-        config: Default::default(),
-    }
-}
-
-/// Builds a request for the snapshot `volume@snapshot`, with the given snapshot id.
-pub fn snapshot_request(volume: &str, snapshot: &str, id: u128) -> AdminRequest {
-    let name = SnapshotName { volume: volume.into(), snapshot: snapshot.into() };
-    let items = vec![SnapshotSpec { name, id }];
-    AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
+/// Returns a user with a fresh login, for [`Fleet::caller`].
+pub fn user(role: Role, project: Option<&str>) -> Caller {
+    let rights = Rights { role, project: project.map(String::from) };
+    let entry = schema::audit::Entry { caller: "user/alice".into(), ..Default::default() };
+    Caller { principal: Principal::Holder(rights), is_stale: false, entry }
 }

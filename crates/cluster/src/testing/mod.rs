@@ -5,6 +5,7 @@
 //! `node-n` and has one drive.
 
 pub(crate) mod fleet;
+pub(crate) mod requests;
 
 use crate::core::commands::command::{PlaceItem, Plan, PruneItem, SnapshotItem};
 use crate::core::membership::rows::DownCause;
@@ -18,6 +19,7 @@ use proto::{
     BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
     LogIndex, MemberState, MountId, NodeId, ProcessNumber, RequestId, VolumeId,
 };
+use schema::calls::Method;
 use schema::refusal::ObjectKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +27,15 @@ use std::sync::Arc;
 pub const MIB: u64 = 1 << 20;
 
 pub type AdminResult = Result<AdminResponse, AdminRefusal>;
+
+/// The response to a call whose message is empty, such as `Done`, or a `DrainResponse` without a job.
+pub const DONE: AdminResult = Ok(AdminResponse::Encoded(Vec::new()));
+
+/// Returns the message in the result of the call `M`, which must have succeeded.
+#[track_caller]
+pub fn message_of<M: Method>(method: M, result: AdminResult) -> M::Response {
+    result.expect("the call succeeds").message(method).expect("the response has the call's message")
+}
 
 /// A [`MetaState`] together with the rows that a database would hold for it.
 ///

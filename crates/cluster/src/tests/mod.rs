@@ -3,6 +3,7 @@
 //! [`crate::testing`] has the two fixtures; read it first. [`properties`] checks invariants over random histories.
 
 mod commands;
+mod isolation;
 mod properties;
 mod released;
 mod scale;

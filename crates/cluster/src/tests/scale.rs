@@ -4,11 +4,11 @@
 
 use crate::core::placement::planner::placement::{Candidate, Placer};
 use crate::testing::fleet::Fleet;
+use crate::testing::requests::{attach_policy_request, policy_request};
 use crate::testing::{World, created_op, drive_of};
-use crate::{AdminRequest, Class, Command, MetaState, Op};
+use crate::{Class, Command, MetaState, Op};
 use proto::control::{MetaResponse, SessionKind};
 use proto::{BranchId, Geometry, LogIndex, NodeId, Span};
-use schedule::Retention;
 
 const NODES: u32 = 100;
 
@@ -84,13 +84,10 @@ fn a_large_cluster_notices_a_failure_in_time_and_counts_its_degraded_volumes() {
 #[test]
 fn a_policy_runs_on_each_of_many_volumes() {
     let mut fleet = Fleet::new(5);
-    let schedules = vec!["* * * * *".into()];
-    let retention = Retention { last: 1, ..Retention::default() };
-    let create = AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 20_000, retention };
-    fleet.admin(create).expect("the policy is valid");
+    fleet.admin(policy_request("p", "* * * * *", 20_000, 1)).expect("the policy is valid");
     for volume in (0..110).map(|n| format!("v{n}")) {
         fleet.create(&volume, 16);
-        fleet.admin(AdminRequest::PolicyAttach { name: "p".into(), volume }).expect("the volume exists");
+        fleet.admin(attach_policy_request("p", &volume)).expect("the volume exists");
     }
     fleet.until("all have a snapshot", 90, |fleet| fleet.state.snapshots().len() == 110);
 }

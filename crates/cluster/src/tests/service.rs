@@ -1,12 +1,15 @@
 //! The core of the leader service: liveness, watch streams, the planner's repairs, and status reports.
 
-use crate::testing::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, create_request, drive};
-use crate::{
-    AdminRefusal, AdminRequest, AdminResponse, Service, ServiceEffect, ServiceEvent, Setting, Token,
+use crate::testing::DONE;
+use crate::testing::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, drive};
+use crate::testing::requests::{
+    create_request, drain_node_request, remove_node_request, resize_request, setting_request,
 };
+use crate::{AdminRefusal, Inputs, Op, Request, Service, ServiceEffect, ServiceEvent, Setting, Token};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{DriveId, Epoch, NodeId, Span, Time};
+use schema::rpc;
 use schema::v1::{self, Health, WaitFor};
 
 #[test]
@@ -377,7 +380,7 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
     let (mut fleet, branch) = Fleet::with_volume(5, 500);
     let n = (1..=5).rev().find(|n| fleet.replicas_on_node(branch, *n) > 0).unwrap();
     fleet.guest(n % 5 + 1, branch);
-    fleet.admin(AdminRequest::NodeDrain { node: format!("node-{n}"), drain: true }).unwrap();
+    fleet.admin(drain_node_request(n, true)).unwrap();
     for _ in 0..600 {
         fleet.run(Span::millis(100));
         let least = fleet.state.chunks(branch).unwrap().iter().map(|(_, c)| c.in_sync_count()).min();
@@ -389,8 +392,8 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
     assert_eq!(fleet.replicas_on_node(branch, n), 0);
     fleet.kill(n);
     fleet.run(Span::secs(4));
-    let removed = fleet.admin(AdminRequest::NodeRemove { node: format!("node-{n}") });
-    assert_eq!(removed, Ok(AdminResponse::Done));
+    let removed = fleet.admin(remove_node_request(&format!("node-{n}")));
+    assert_eq!(removed, DONE);
 }
 
 #[test]
@@ -430,9 +433,9 @@ fn a_mass_failure_starts_no_rebuild() {
 #[test]
 fn a_volume_grows_while_detached() {
     let (mut fleet, branch) = Fleet::with_volume(5, 100);
-    let grow = |mib: u64| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink: None };
+    let grow = |mib: u64| resize_request("v", mib << 20);
     assert_eq!(fleet.admin(grow(50)).unwrap_err().code(), ErrorCode::WOULD_SHRINK);
-    assert_eq!(fleet.admin(grow(300)), Ok(AdminResponse::Done));
+    assert_eq!(fleet.admin(grow(300)), DONE);
     fleet.until("ready", 10, |fleet| fleet.has_reached("v", WaitFor::Ready));
     assert_eq!(fleet.state.chunks(branch).unwrap().count(), 19);
     fleet.settle(10);
@@ -444,8 +447,8 @@ fn growth_of_an_attached_volume_is_resent_until_the_session_knows() {
     let (mut fleet, branch) = Fleet::with_guest(5, 100);
     let epoch = fleet.state.branches()[&branch].epoch;
     fleet.updates_lost = true;
-    let grow = AdminRequest::VolumeResize { name: "v".into(), size: 300 << 20, shrink: None };
-    assert_eq!(fleet.admin(grow), Ok(AdminResponse::Done));
+    let grow = resize_request("v", 300 << 20);
+    assert_eq!(fleet.admin(grow), DONE);
     fleet.run(Span::secs(3));
     assert!(!fleet.has_reached("v", WaitFor::Ready), "the notification was lost");
     fleet.updates_lost = false;
@@ -479,20 +482,17 @@ fn cluster_status_reports_failures() {
     let status = fleet.status();
     assert_eq!((status.health(), status.nodes_up), (Health::Err, 2));
     assert!(status.checks.iter().any(|c| c.code == "VOLUME_BELOW_MIN"), "{status:?}");
-    let Ok(AdminResponse::Nodes(nodes)) = fleet.admin(AdminRequest::NodeList) else { panic!() };
+    let nodes = fleet.read(rpc::ListNodes).nodes;
     assert_eq!(nodes.iter().map(|n| n.up).collect::<Vec<_>>(), [false, false, true, true]);
-    let Ok(AdminResponse::Drives(drives)) = fleet.admin(AdminRequest::DriveList) else { panic!() };
+    let drives = fleet.read(rpc::ListDrives).drives;
     assert_eq!(drives[0].state(), v1::DriveState::Down);
-    let Ok(AdminResponse::Events(events)) = fleet.admin(AdminRequest::Events { after: 0, limit: 3 }) else {
-        panic!()
-    };
+    let events = fleet.events(3);
     assert_eq!(events.len(), 3);
     assert_eq!(events[2].kind().to_string(), "NodeDown");
-    let wait = |name: &str, state| AdminRequest::VolumeWait { name: name.into(), state };
-    assert_eq!(fleet.admin(wait("v", WaitFor::Healthy)), Ok(AdminResponse::ConditionMet(false)));
-    assert_eq!(fleet.admin(wait("v", WaitFor::Detached)), Ok(AdminResponse::ConditionMet(true)));
-    assert_eq!(fleet.admin(wait("w", WaitFor::Deleted)), Ok(AdminResponse::ConditionMet(true)));
-    assert_eq!(fleet.admin(wait("w", WaitFor::Ready)).unwrap_err().code().exit(), 3);
+    assert_eq!(fleet.wait_ends("v", WaitFor::Healthy), Ok(false));
+    assert_eq!(fleet.wait_ends("v", WaitFor::Detached), Ok(true));
+    assert_eq!(fleet.wait_ends("w", WaitFor::Deleted), Ok(true));
+    assert_eq!(fleet.wait_ends("w", WaitFor::Ready).unwrap_err().code().exit(), 3);
 }
 
 #[test]
@@ -566,7 +566,10 @@ fn a_follower_decides_nothing() {
     let request = MetaRequest::Volumes { name: None };
     let response = handle(ServiceEvent::Node { from: NodeId(1), token, request });
     assert_eq!(response, Some(ServiceEffect::RespondToNode { token, response: MetaResponse::Unavailable }));
-    let response = handle(ServiceEvent::Admin { token, id: None, request: AdminRequest::NodeList });
+    let request = Box::new(Request::new(rpc::ListNodes, Default::default()));
+    let response = handle(ServiceEvent::Call { token, request, dry_run: None, inputs: Inputs::default() });
+    assert_eq!(response, Some(ServiceEffect::RespondToAdmin { token, response: None }));
+    let response = handle(ServiceEvent::Submit { token, id: None, dry_run: None, op: Op::Balance });
     assert_eq!(response, Some(ServiceEffect::RespondToAdmin { token, response: None }));
     assert_eq!(handle(ServiceEvent::StateChanged), None);
     assert_eq!(follower.next_wake(), Time::NEVER);
@@ -576,7 +579,7 @@ fn a_follower_decides_nothing() {
 fn a_failed_proposal_is_reported_and_retried() {
     let mut fleet = Fleet::new(3);
     fleet.no_quorum = true;
-    let set = AdminRequest::SettingSet { key: "down_out".into(), value: "30s".into() };
+    let set = setting_request("down_out", "30s");
     assert_eq!(fleet.admin(set.clone()), Err(AdminRefusal::OutcomeUnknown));
     fleet.kill(3);
     fleet.run(Span::secs(4));
@@ -592,13 +595,11 @@ fn a_failed_proposal_is_reported_and_retried() {
 fn a_verify_request_is_forwarded_to_a_session() {
     let (mut fleet, branch) = Fleet::with_volume(3, 16);
     let request = proto::RequestId(5);
-    let verify = || AdminRequest::VolumeVerify { name: "v".into(), request, repair: true };
-    assert!(matches!(
-        fleet.admin(verify()),
-        Ok(AdminResponse::Verification(schema::v1::Verification { started: false, .. }))
-    ));
+    let request_id = request.0.to_be_bytes().to_vec();
+    let verify = v1::VerifyVolumeRequest { name: "v".into(), request_id, repair: true };
+    assert!(!fleet.call(rpc::VerifyVolume, verify.clone()).unwrap().started);
     fleet.until("a session", 5, |fleet| fleet.state.branches()[&branch].session.is_some());
-    fleet.admin(verify()).unwrap();
+    fleet.call(rpc::VerifyVolume, verify).unwrap();
     let node = fleet.state.branches()[&branch].session.unwrap().node;
     assert!(fleet.nodes[&node].inbox.contains(&WatchUpdate::Verify { branch, request, repair: true }));
     fleet.settle(90);
@@ -607,16 +608,8 @@ fn a_verify_request_is_forwarded_to_a_session() {
 #[test]
 fn deleting_a_volume_erases_its_replicas() {
     let (mut fleet, _) = Fleet::with_volume(4, 300);
-    assert_eq!(
-        fleet.admin(AdminRequest::VolumeDelete {
-            name: "v".into(),
-            force: None,
-            with_snapshots: false,
-            skip_trash: true,
-            allow_clones: false
-        }),
-        Ok(AdminResponse::Done)
-    );
+    let delete = v1::DeleteVolumeRequest { name: "v".into(), now: true, ..Default::default() };
+    assert_eq!(fleet.call(rpc::DeleteVolume, delete).unwrap().retained_until_ms, None);
     fleet.until("erased", 10, |fleet| (1..=4).all(|n| fleet.state.garbage(drive(n), 1).is_empty()));
     assert_eq!(fleet.nodes.values().map(|n| n.erased).sum::<usize>(), 19 * 3);
     assert!(fleet.state.drives().keys().all(|d: &DriveId| fleet.state.replicas_on(*d) == 0));

@@ -7,7 +7,7 @@ use api::pki::{Authority, Certificate, Identity, Key, Subject};
 use cluster::MetaState;
 use cluster::features::access::login::Logins;
 use cluster::features::access::web::Web;
-use cluster::features::access::{Access, StoredAuthority};
+use cluster::features::access::{self, Access, StoredAuthority};
 use proto::{ClusterId, NodeId};
 use schema::roles::Rights;
 use std::collections::BTreeMap;
@@ -57,8 +57,8 @@ impl Roster {
         authorities.sort_by_key(|authority| Some(*authority) != access.signing_authority());
         Roster {
             access: access.clone(),
-            web: state.web().clone(),
-            logins: state.web().logins.clone().unwrap_or_default(),
+            web: access::web(state).clone(),
+            logins: access::web(state).logins.clone().unwrap_or_default(),
             nodes: state.nodes().iter().map(|(id, node)| (*id, (node.name.clone(), node.identity))).collect(),
             cluster: state.header().cluster.as_ref().map(|cluster| cluster.id),
             lost_nodes: state.recovery().iter().flat_map(|r| &r.lost_ids).map(|lost| lost.nodes).collect(),

@@ -11,14 +11,15 @@ mod mirror;
 pub(crate) mod recorder;
 
 use crate::config::Config;
-use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
+use crate::rpc::routes::Routes;
 use api::v1::{self, AuditRecord};
-use cluster::AdminRequest;
+use cluster::Op;
 use schema::audit::{Entry, Record};
+use schema::rpc;
 use std::time::Duration;
-use tonic::{Code, Response};
+use tonic::{Code, Status};
 
 /// How often the limiter is asked for the denials that it has held back.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
@@ -64,24 +65,28 @@ fn matches(filter: &v1::ListAuditRequest, entry: &Entry) -> bool {
         && (filter.result.is_empty() || entry.result == filter.result)
 }
 
-impl ClusterRpc {
-    pub async fn audit_log(&self, filter: v1::ListAuditRequest) -> RpcResult<v1::AuditLog> {
-        self.leadership.confirm().await?;
-        let after = filter.after.saturating_add(1);
-        let read = self.driver.read(move |state| {
-            let log = state.audit_log();
-            (log.head, Vec::from_iter(log.records.range(after..).map(|(_, record)| record.clone())))
-        });
-        let (head, mut records) = read.await?;
-        records.retain(|record| matches(&filter, &record.entry));
-        let surplus = filter.limit.map_or(0, |limit| records.len().saturating_sub(limit as usize));
-        let records = records[surplus..].iter().map(|record| AuditRecord::from(&**record)).collect();
-        let suppressed = self.driver.recorder.pending().limiter.suppressed();
-        Ok(Response::new(v1::AuditLog { records, head: head.to_string(), suppressed }))
-    }
+pub fn register(routes: &mut Routes) {
+    routes.unary(rpc::ListAudit, list);
+    routes.unary(rpc::RecordAudit, append);
+}
 
-    pub async fn append_audit(&self, request: v1::RecordAuditRequest) -> RpcResult<v1::Done> {
-        let entry = Record::from(request.record.unwrap_or_default()).entry.sanitized();
-        self.perform(&request.request_id, AdminRequest::Audit(Box::new(entry))).await
-    }
+async fn list(metad: ClusterRpc, filter: v1::ListAuditRequest) -> Result<v1::AuditLog, Status> {
+    metad.leadership.confirm().await?;
+    let after = filter.after.saturating_add(1);
+    let read = metad.driver.read(move |state| {
+        let log = state.audit_log();
+        (log.head, Vec::from_iter(log.records.range(after..).map(|(_, record)| record.clone())))
+    });
+    let (head, mut records) = read.await?;
+    records.retain(|record| matches(&filter, &record.entry));
+    let surplus = filter.limit.map_or(0, |limit| records.len().saturating_sub(limit as usize));
+    let records = records[surplus..].iter().map(|record| AuditRecord::from(&**record)).collect();
+    let suppressed = metad.driver.recorder.pending().limiter.suppressed();
+    Ok(v1::AuditLog { records, head: head.to_string(), suppressed })
+}
+
+async fn append(metad: ClusterRpc, request: v1::RecordAuditRequest) -> Result<v1::Done, Status> {
+    let entry = Record::from(request.record.unwrap_or_default()).entry.sanitized();
+    metad.members.submit(&request.request_id, Op::AuditAppend(Box::new(entry))).await?;
+    Ok(v1::Done {})
 }

@@ -2,7 +2,27 @@
 
 pub mod access;
 pub mod alerts;
+pub mod backups;
 pub mod health;
 pub mod hosts;
 pub mod keys;
+pub mod publications;
+pub mod snapshots;
+pub mod tiers;
 pub mod volumes;
+
+use crate::rpc::routes::Routes;
+
+/// Registers the calls that need I/O.
+pub fn register(routes: &mut Routes) {
+    access::register(routes);
+    alerts::register(routes);
+    backups::register(routes);
+    health::register(routes);
+    hosts::register(routes);
+    keys::register(routes);
+    publications::register(routes);
+    snapshots::register(routes);
+    tiers::register(routes);
+    volumes::register(routes);
+}

@@ -5,6 +5,7 @@ use crate::driver::shutting_down;
 use crate::rpc::members::Members;
 use api::v1;
 use cluster::MetaState;
+use cluster::features::backups;
 use platform::locked;
 use schema::backups::health::{Occupant, Warning};
 use tonic::Status;
@@ -41,7 +42,7 @@ impl Observer {
                 .backups()
                 .keys_for_metrics()
                 .into_iter()
-                .filter_map(|key| Some((state.record(&key)?, key)));
+                .filter_map(|key| Some((backups::record(state, &key)?, key)));
             found
                 .map(|(record, key)| v1::Record { key, value: record.value.clone(), version: record.version })
                 .collect()

@@ -6,17 +6,23 @@
 //! way. See
 //! `docs/internals/consistency.md#metadata-loss`.
 
+use super::convert::refused;
+use super::execute::ClusterRpc;
 use super::internal;
 use super::members::Members;
+use super::routes::Routes;
+use crate::access::gate;
 use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotError, SnapshotFile, Snapshots};
 use crate::raft::types::{LogId, Membership, MetadId, SnapshotMeta, StoredMembership, Vote};
 use api::v1::backup_part::Part;
-use api::v1::{BackupHead, BackupPart, BackupTail};
-use cluster::MetaState;
+use api::v1::{BackupHead, BackupPart, BackupRequest, BackupTail};
+use cluster::{AdminRefusal, MetaState};
 use errors::ErrorCode;
 use openraft::{BasicNode, CommittedLeaderId, Snapshot};
 use platform::state_format::REMEDY;
+use schema::roles::Principal;
+use schema::rpc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
@@ -30,7 +36,7 @@ const FICTITIOUS_LEADER: MetadId = MetadId::MAX;
 /// How long a restore waits for this metad to elect itself.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub type PartStream = ReceiverStream<Result<BackupPart, Status>>;
+type PartStream = ReceiverStream<Result<BackupPart, Status>>;
 
 /// Writes backups, and starts a Raft group from a given state.
 #[derive(Clone)]
@@ -38,6 +44,31 @@ pub struct Backups {
     pub members: Members,
     pub db: Db,
     pub snapshots: Snapshots,
+}
+
+pub(super) fn register(routes: &mut Routes) {
+    routes.stream(rpc::Backup, back_up);
+}
+
+async fn back_up(metad: ClusterRpc, request: BackupRequest) -> Result<PartStream, Status> {
+    if !request.allow_stale {
+        metad.leadership.confirm().await?;
+    } else if gate::principal() != Principal::Root {
+        // An outdated state may still list a deleted user, and the backup contains the authority's key.
+        let action = "take a stale backup, except on the metad's host";
+        return Err(gate::forbidden(&gate::peer()?.subject, action));
+    }
+    let head = metad.driver.read(|state| {
+        let cluster = state.header().cluster.as_ref()?;
+        Some(BackupHead {
+            cluster: cluster.id.0.to_be_bytes().to_vec(),
+            name: cluster.name.clone(),
+            taken_ms: platform::wall_ms(),
+            applied: state.header().applied.0,
+        })
+    });
+    let head = head.await?.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
+    Ok(metad.backups.backup(head))
 }
 
 pub fn invalid_backup(cause: impl std::fmt::Display) -> Status {
@@ -63,7 +94,7 @@ pub async fn receive_state(dir: &Path, mut parts: Streaming<BackupPart>) -> Resu
 impl Backups {
     /// Streams a backup. It is written to a file first, so that a slow client does not keep a read
     /// transaction open.
-    pub fn backup(&self, head: BackupHead) -> PartStream {
+    fn backup(&self, head: BackupHead) -> PartStream {
         let db = self.db.clone();
         let snapshots = self.snapshots.clone();
         let (parts, stream) = mpsc::channel(4);

@@ -4,10 +4,11 @@ use crate::access::gate;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use api::v1;
-use cluster::features::projects::{Config, Owner, Property, Resolved, property};
-use cluster::{AdminRefusal, AdminRequest, Class, MetaState};
+use cluster::features::projects::{self, Config, Owner, Property, Resolved};
+use cluster::{AdminRefusal, Class, MetaState};
 use proto::DriveId;
 use proto::keys::{DataKeyId, WrappedKey};
+use schema::rpc;
 use std::collections::BTreeSet;
 use tonic::Status;
 use web::monitor::capacity::{Totals, has_reported, summarize};
@@ -30,10 +31,9 @@ impl Target {
     fn resolve(state: &MetaState, request: &v1::ShowCapacityRequest) -> Result<Target, AdminRefusal> {
         let project = &request.project;
         let name = if project.is_empty() { "NEW".to_owned() } else { format!("{project}/NEW") };
-        state.check_new_name(&name)?;
-        let pairs = request.properties.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        projects::check_new_name(state, &name)?;
         let config = Config {
-            properties: property::parse(Owner::Volume, pairs)?,
+            properties: projects::parse_edits(Owner::Volume, &request.properties)?,
             // A class with encryption resolves only with a key. This placeholder is never stored.
             key: Some(WrappedKey {
                 id: DataKeyId(1),
@@ -43,7 +43,8 @@ impl Target {
             ..Config::default()
         };
         let automatic = Class { automatic: true, ..Class::default() };
-        let Resolved { class, placement, .. } = state.resolve_new(&name, &config, Some(automatic), None)?;
+        let Resolved { class, placement, .. } =
+            projects::resolve_new(state, &name, &config, Some(automatic), None)?;
         let drives = BTreeSet::from_iter(
             state.drives().keys().copied().filter(|drive| state.allows(&placement, *drive)),
         );
@@ -57,7 +58,7 @@ impl Target {
             drives,
             quota: state.project(project).and_then(|row| row.properties.get(&Property::Quota)?.number()),
             provisioned: cluster::total(
-                state.volumes_of_project(project).map(|volume| state.size_of(volume)),
+                projects::volumes_of_project(state, project).map(|volume| state.size_of(volume)),
             ),
         })
     }
@@ -81,20 +82,19 @@ impl Target {
 }
 
 impl ClusterRpc {
-    pub(super) async fn capacity(
-        &self,
-        mut request: v1::ShowCapacityRequest,
-    ) -> Result<v1::Capacity, Status> {
+    pub(crate) async fn capacity(self, mut request: v1::ShowCapacityRequest) -> Result<v1::Capacity, Status> {
         let own_project = gate::principal().project().map(str::to_owned);
         if let Some(own) = own_project {
             if request.project.is_empty() {
                 request.project = own;
             }
             // The leader refuses this for any project but the caller's own.
-            self.execute(&[], AdminRequest::ProjectShow { name: request.project.clone() }).await?;
+            self.members
+                .call(rpc::ShowProject, v1::ShowProjectRequest { name: request.project.clone() })
+                .await?;
         }
-        let nodes: Vec<v1::Node> = self.ask(AdminRequest::NodeList).await?;
-        let mut drives: Vec<v1::Drive> = self.ask(AdminRequest::DriveList).await?;
+        let nodes = self.members.call(rpc::ListNodes, v1::ListNodesRequest {}).await?.nodes;
+        let mut drives = self.members.call(rpc::ListDrives, v1::ListDrivesRequest {}).await?.drives;
         let target = self.driver.read(move |state| Target::resolve(state, &request)).await?;
         let target = target.map_err(|refusal| refused(&refusal))?;
         drives.retain(|drive| target.drives.contains(&DriveId(drive.id)));

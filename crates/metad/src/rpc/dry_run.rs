@@ -1,6 +1,6 @@
 //! Makes the dry-run header ([`api::dry_run`]) of the current call available to its handler.
 //!
-//! Requests that go through `ClusterRpc::execute` need nothing more. A handler that changes anything else,
+//! `Members::call` and `Members::submit` pass it on to the leader. A handler that changes anything else,
 //! such as the Raft membership, must call [`stop`] after its checks and before its first change.
 
 use proto::RequestId;

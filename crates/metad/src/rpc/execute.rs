@@ -1,107 +1,19 @@
 //! Executes an administrator's request on the leader.
 
 use super::convert::{refused, request_id, unexpected};
-use super::dry_run;
-use crate::driver::{Driver, shutting_down};
+use super::{dry_run, internal};
+use crate::driver::{AdminResult, Driver};
 use crate::rpc::backup::Backups;
 use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::provisioning::NbdAddresses;
-use api::v1::{self, Done};
 use cluster::features::keys::KeyRefusal;
-use cluster::{AdminRefusal, AdminRequest, AdminResponse};
-use tonic::{Response, Status};
+use cluster::{AdminRefusal, AdminResponse, Inputs, Op, Request, ServiceEvent};
+use prost::Message;
+use schema::calls::{self, Method};
+use tonic::Status;
 
-impl ClusterRpc {
-    /// Confirms leadership, which makes the request linearizable, and executes it. `id` is the request id and
-    /// may be empty. A dry run ends here, with a status, if the request would change something.
-    pub(crate) async fn execute(
-        &self,
-        id: &[u8],
-        mut request: AdminRequest,
-    ) -> Result<AdminResponse, Status> {
-        let id = request_id(id)?;
-        self.leadership.confirm().await?;
-        let send = |request| self.driver.handle_admin_request(dry_run::current(), id, request);
-        let mut result = send(request.clone()).await.map_err(shutting_down)?;
-        // Only the leader's service knows whether the class, the project or the source makes a new volume encrypted.
-        if result == Some(Err(AdminRefusal::Keys(KeyRefusal::KeyNeeded))) {
-            crate::features::keys::attach_new_key(&self.members, &mut request).await?;
-            result = send(request).await.map_err(shutting_down)?;
-        }
-        match result {
-            Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
-            Some(response) => response.map_err(|refusal| refused(&refusal)),
-            None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
-        }
-    }
-
-    /// Executes a request that needs no request id, and returns the content of its response.
-    pub(crate) async fn ask<T: Content>(&self, request: AdminRequest) -> Result<T, Status> {
-        T::of(self.execute(&[], request).await?)
-    }
-
-    /// Like [`ClusterRpc::ask`], for a request that yields a list with one element.
-    pub(crate) async fn ask_one<T>(&self, request: AdminRequest) -> Result<Response<T>, Status>
-    where
-        Vec<T>: Content,
-    {
-        let mut all: Vec<T> = self.ask(request).await?;
-        all.pop().map(Response::new).ok_or_else(|| Status::internal("the leader returned an empty list"))
-    }
-
-    /// Executes a request whose response has no content.
-    pub(crate) async fn perform(&self, id: &[u8], request: AdminRequest) -> Result<Response<Done>, Status> {
-        self.execute(id, request).await?;
-        Ok(Response::new(Done {}))
-    }
-}
-
-/// The content of one variant of [`AdminResponse`].
-pub trait Content: Sized {
-    /// Fails if `response` is another variant.
-    fn of(response: AdminResponse) -> Result<Self, Status>;
-}
-
-macro_rules! contents {
-    ($($type:ty: $variant:pat => $content:expr,)*) => {$(
-        impl Content for $type {
-            fn of(response: AdminResponse) -> Result<Self, Status> {
-                match response {
-                    $variant => Ok($content),
-                    other => Err(unexpected(&other)),
-                }
-            }
-        }
-    )*};
-}
-
-contents! {
-    Vec<v1::Setting>: AdminResponse::Settings(all) => all,
-    Vec<v1::Event>: AdminResponse::Events(all) => all,
-    Vec<v1::Node>: AdminResponse::Nodes(all) => all,
-    Vec<v1::Drive>: AdminResponse::Drives(all) => all,
-    Vec<v1::VolumeSummary>: AdminResponse::Volumes(all) => all,
-    Vec<v1::Snapshot>: AdminResponse::Snapshots(all) => all,
-    Vec<v1::Job>: AdminResponse::Jobs(all) => all,
-    Vec<v1::TrashedVolume>: AdminResponse::Trash(all) => all,
-    Vec<v1::Policy>: AdminResponse::Policies(all) => all,
-    Vec<v1::Orphans>: AdminResponse::Orphans(all) => all,
-    Vec<v1::FoundVolume>: AdminResponse::Found(all) => all,
-    Vec<v1::PropertyValue>: AdminResponse::Properties(all) => all,
-    Vec<v1::Pool>: AdminResponse::Pools(all) => all,
-    Vec<v1::Definition>: AdminResponse::Definitions(_, all) => all,
-    v1::Verification: AdminResponse::Verification(message) => message,
-    v1::ClusterStatus: AdminResponse::Cluster(message) => *message,
-    v1::StopCheck: AdminResponse::StopImpact(message) => *message,
-    v1::Volume: AdminResponse::Volume(message) => *message,
-    v1::StalePlan: AdminResponse::StalePlan(message) => *message,
-    v1::VolumeSpace: AdminResponse::Space(message) => *message,
-    v1::Versions: AdminResponse::Versions(message) => *message,
-    v1::VolumeCreated: AdminResponse::VolumeCreated { volume } => v1::VolumeCreated { id: volume.0 },
-    v1::ConditionResponse: AdminResponse::ConditionMet(reached) => v1::ConditionResponse { reached },
-}
-
+/// The parts of this metad that the routes of administrative calls use. Clones share their state.
 #[derive(Clone)]
 pub struct ClusterRpc {
     pub driver: Driver,
@@ -109,6 +21,67 @@ pub struct ClusterRpc {
     pub members: Members,
     pub backups: Backups,
     pub nbd_addresses: NbdAddresses,
-    /// Held while a call changes backups, standbys or tiers.
-    pub backup_changes: std::sync::Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Converts the leader's answer. A dry run ends here, with a status, if it would have changed something.
+pub fn outcome(leadership: &Leadership, result: AdminResult) -> Result<AdminResponse, Status> {
+    match result {
+        Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
+        Some(response) => response.map_err(|refusal| refused(&refusal)),
+        None => Err(leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
+    }
+}
+
+impl Members {
+    /// Confirms leadership, which makes the call linearizable, and passes it to the leader for the current caller.
+    pub(crate) async fn call<M: Method>(
+        &self,
+        method: M,
+        message: M::Request,
+    ) -> Result<M::Response, Status> {
+        self.leadership.confirm().await?;
+        self.call_with(method, message, Inputs::default()).await
+    }
+
+    /// Like [`Members::call`], but the caller supplies measurements, and checks or confirms leadership itself.
+    pub(crate) async fn call_with<M: Method>(
+        &self,
+        _: M,
+        message: M::Request,
+        inputs: Inputs,
+    ) -> Result<M::Response, Status> {
+        let request = Request::decode(&calls::all()[M::NAME], message.encode_to_vec().into());
+        api::unary::decode(&self.call_encoded(request.map_err(api::error::refusal)?, inputs).await?)
+    }
+
+    pub(super) async fn call_encoded(&self, request: Request, mut inputs: Inputs) -> Result<Vec<u8>, Status> {
+        getrandom::fill(&mut inputs.random).map_err(internal)?;
+        let dry_run = dry_run::current();
+        let send = |inputs| {
+            let request = Box::new(request.clone());
+            self.driver.dispatch(request.audit_object(), move |token| ServiceEvent::Call {
+                token,
+                request,
+                dry_run,
+                inputs,
+            })
+        };
+        let mut result = send(inputs.clone()).await?;
+        // Only the leader's service knows whether the class, the project or the source makes a new volume encrypted.
+        if result == Some(Err(AdminRefusal::Keys(KeyRefusal::KeyNeeded))) {
+            inputs.new_key = crate::features::keys::new_key(self).await?;
+            result = send(inputs).await?;
+        }
+        match outcome(&self.leadership, result)? {
+            AdminResponse::Encoded(message) => Ok(message),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Confirms leadership, and commits a command for the current caller. `id` is the request id and may be empty.
+    pub(crate) async fn submit(&self, id: &[u8], op: Op) -> Result<AdminResponse, Status> {
+        let id = request_id(id)?;
+        self.leadership.confirm().await?;
+        outcome(&self.leadership, self.driver.submit(dry_run::current(), id, op).await?)
+    }
 }

@@ -3,7 +3,7 @@
 
 use super::backup::{self, invalid_backup};
 use super::convert::{parse_id, refused};
-use super::{dry_run, internal, random_id};
+use super::{dry_run, internal};
 use crate::access::roster::{Roster, stored};
 use crate::access::upstream::{Advertised, issue_own, store_voters};
 use crate::access::{gate, refuse};
@@ -16,7 +16,7 @@ use api::pki::{Authority, Credential, Key, Subject, Token};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_server::LocalService;
 use api::v1::{self, RestoreResponse};
-use cluster::features::access::EnrolledMetad;
+use cluster::features::access::{self, EnrolledMetad};
 use cluster::{Command, MetaState, Op};
 use errors::ErrorCode;
 use platform::wall_ms;
@@ -145,7 +145,7 @@ impl LocalRpc {
             address: self.0.own.address.clone(),
             key: api::pki::key_id(&key.public_key()),
         };
-        state.found(id, metad, stored(&Authority::create(cluster.id).map_err(internal)?));
+        access::found(&mut state, id, metad, stored(&Authority::create(cluster.id).map_err(internal)?));
         let credential = issue_own(
             &Roster::of(&state),
             id,
@@ -201,7 +201,7 @@ impl LocalService for LocalRpc {
         let v1::InitRequest { name, host_name } = request.into_inner();
         cluster::core::commands::validate::check_name(&name).map_err(|e| refused(&e))?;
         let guard = self.require_no_cluster(ErrorCode::CLUSTER_EXISTS).await?;
-        let op = Op::ClusterInit { cluster: ClusterId(random_id()?), name };
+        let op = Op::ClusterInit { cluster: ClusterId(platform::random_u128().map_err(internal)?), name };
         let caller = gate::caller().map(|caller| caller.entry.caller);
         let command = Command { at_ms: wall_ms(), uptime_ms: 0, request: None, caller, op };
         let mut state = MetaState::new();

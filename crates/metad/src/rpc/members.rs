@@ -3,8 +3,10 @@
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
+use super::execute::ClusterRpc;
 use super::leadership::{Leadership, members_in};
 use super::quorum::{self, Peer};
+use super::routes::Routes;
 use super::{convert, dry_run};
 use crate::access::refuse;
 use crate::access::upstream::Upstream;
@@ -22,6 +24,7 @@ use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::{Build, SUPPORTED};
 use schema::roles::privileges::READ_LOG;
+use schema::rpc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,6 +58,40 @@ pub struct Members {
     pub peer_timeout: Duration,
     /// Held during a promotion or removal, because an administrator and the leader itself may both start one.
     pub changing: Arc<Mutex<()>>,
+}
+
+pub(super) fn register(routes: &mut Routes) {
+    routes.unary(rpc::Metad, describe_metad);
+    routes.unary(rpc::ListMetads, list_metads);
+    routes.unary(rpc::AddMetad, add_metad);
+    routes.unary(rpc::SetMetadAddresses, set_metad_addresses);
+    routes.unary(rpc::RemoveMetad, remove_metad);
+}
+
+async fn describe_metad(metad: ClusterRpc, request: MetadRequest) -> Result<MetadInfo, Status> {
+    Ok(metad.members.describe(request.with_log))
+}
+
+async fn list_metads(metad: ClusterRpc, _: v1::ListMetadsRequest) -> Result<v1::Metads, Status> {
+    metad.members.issuer.list_metads().await
+}
+
+async fn add_metad(metad: ClusterRpc, request: v1::AddMetadRequest) -> Result<v1::Done, Status> {
+    metad.members.promote(request.id, &request.address).await?;
+    Ok(v1::Done {})
+}
+
+async fn set_metad_addresses(
+    metad: ClusterRpc,
+    request: v1::SetMetadAddressesRequest,
+) -> Result<v1::Done, Status> {
+    metad.members.set_addresses(&request.members).await?;
+    Ok(v1::Done {})
+}
+
+async fn remove_metad(metad: ClusterRpc, request: v1::RemoveMetadRequest) -> Result<v1::Done, Status> {
+    metad.members.retire(request.id, request.demote).await?;
+    Ok(v1::Done {})
 }
 
 fn not_a_member(id: MetadId) -> Status {

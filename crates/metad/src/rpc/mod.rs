@@ -1,13 +1,11 @@
-//! metad's gRPC services: `cluster` and `local` for operators, `node` for blockd and `raft` for other metads.
+//! metad's gRPC services: `routes` and `local` for operators, `node` for blockd and `raft` for other metads.
 //!
-//! The services convert between protobuf and `cluster`'s types and redirect requests to the leader. Only Raft
-//! membership and backups are handled here, because they lie outside the replicated state.
+//! The services pass requests on to `cluster`, or redirect them to the leader. Raft membership and backups of the
+//! metadata are handled here, because they lie outside the replicated state.
 
 pub mod backup;
 mod cache;
 mod capacity;
-mod catalog;
-pub mod cluster;
 pub mod convert;
 pub mod dry_run;
 pub mod execute;
@@ -17,12 +15,10 @@ pub mod members;
 pub mod node;
 mod operations;
 pub mod pools;
-mod protection;
 pub mod provisioning;
 pub mod quorum;
 pub mod raft;
-mod records;
-mod snapshots;
+pub mod routes;
 mod watch;
 
 use tonic::Status;
@@ -32,9 +28,4 @@ pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
 /// Reports an unexpected failure to the client.
 pub fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
-}
-
-/// Generates a cluster id or a snapshot id.
-fn random_id() -> Result<u128, Status> {
-    platform::random_u128().map_err(internal)
 }

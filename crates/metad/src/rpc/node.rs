@@ -1,5 +1,6 @@
 //! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
+use super::execute::outcome;
 use super::leadership::Leadership;
 use super::provisioning::NbdAddresses;
 use super::{cache, pools};
@@ -15,10 +16,12 @@ use api::v1::{
     self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
     WatchRequest,
 };
-use cluster::{AdminRefusal, AdminRequest, AdminResponse};
+use cluster::features::{access, hosts};
+use cluster::{AdminRefusal, AdminResponse, Op};
 use proto::compat::{self, Build};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::{BranchId, ClusterId, DriveId, Epoch, MountId, NodeId, ProcessNumber};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -156,12 +159,12 @@ impl NodeRpc {
         }) {
             return Ok(node);
         }
-        let request = if self.driver.read(move |state| state.may_rejoin(node)).await? {
-            AdminRequest::NodeRejoin { node, name: request.name.clone(), zone, address, identity, process }
+        let op = if self.driver.read(move |state| access::may_rejoin(state, node)).await? {
+            Op::NodeRejoin { node, name: request.name.clone(), zone, address, identity, process }
         } else {
-            AdminRequest::NodeRegister { node, zone, address, identity, process }
+            Op::NodeRegister { node, zone, address, identity, process }
         };
-        match self.admin(request).await? {
+        match self.submit(op).await? {
             AdminResponse::NodeAdded { node, .. } => Ok(node),
             other => Err(unexpected(&other)),
         }
@@ -173,17 +176,48 @@ impl NodeRpc {
         if !self.driver.read(move |state| state.is_on_other_node(drive, node)).await? {
             return Ok(true);
         }
-        let request =
-            AdminRequest::DriveMove { drive, to: node, mounts: Default::default(), check_only: false };
         let is_awaited = self.driver.read(move |state| state.awaits_inventory(drive)).await?;
-        Ok(is_awaited && self.admin(request).await.is_ok())
+        if !is_awaited {
+            return Ok(false);
+        }
+        Ok(match self.plan_drive_move(drive, node, BTreeMap::new()).await {
+            Ok(Some(op)) => self.submit(op).await.is_ok(),
+            Ok(None) => true,
+            Err(_) => false,
+        })
     }
 
-    async fn admin(&self, request: AdminRequest) -> Result<AdminResponse, Status> {
-        match self.driver.handle_admin_request(None, None, request).await? {
-            None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
-            Some(result) => result.map_err(|refusal| refused(&refusal)),
+    /// Checks that node `to` may use the drive on whose slices it has found these `mounts`. Returns the command that
+    /// takes the drive from another node, if one is needed.
+    async fn plan_drive_move(
+        &self,
+        drive: DriveId,
+        to: NodeId,
+        mounts: BTreeMap<DriveId, Vec<MountId>>,
+    ) -> Result<Option<Op>, Status> {
+        let plan = self.driver.view(move |view| -> Result<Option<Op>, AdminRefusal> {
+            hosts::check_drive_move(view, drive, to, &mounts)?;
+            // A drive that the metadata lacks, as after a restore, is added when its new node registers it.
+            Ok(view.state.is_on_other_node(drive, to).then_some(Op::DriveMove { drive, to, mounts }))
+        });
+        let plan = plan.await?;
+        // The check relies on heartbeats, which only the leader receives.
+        self.leadership.check()?;
+        plan.map_err(|refusal| refused(&refusal))
+    }
+
+    /// Records the program that the node runs, unless it is unchanged.
+    async fn register_build(&self, node: NodeId, build: Build) -> Result<(), Status> {
+        let known = self.driver.read(move |state| state.nodes().get(&node)?.build.clone()).await?;
+        if known.as_ref() != Some(&build) {
+            self.submit(Op::NodeBuild { node, build }).await?;
         }
+        Ok(())
+    }
+
+    /// Commits a command. The caller has confirmed the leadership once for all commands of its call.
+    async fn submit(&self, op: Op) -> Result<AdminResponse, Status> {
+        outcome(&self.leadership, self.driver.submit(None, None, op).await?)
     }
 }
 
@@ -206,7 +240,7 @@ impl NodeService for NodeRpc {
         let admitted = self.driver.read(move |state| state.admit_build("blockd", &build).map(|()| build));
         let build = admitted.await?.map_err(|refusal| refused(&refusal))?;
         let node = self.register_node(&request).await?;
-        self.admin(AdminRequest::NodeBuild { node, build }).await?;
+        self.register_build(node, build).await?;
         for drive in &request.drives {
             let id = DriveId(drive.drive);
             // Skip a removed drive. The node learns of the removal when it asks metad to confirm the mount.
@@ -216,7 +250,7 @@ impl NodeService for NodeRpc {
             let known =
                 self.driver.read(move |s| s.drives().contains_key(&id).then(|| s.media_of(id))).await?;
             if known != Some(drive.media.parse().ok()) {
-                self.admin(pools::registration(node, drive)).await?;
+                self.submit(pools::registration(node, drive)).await?;
             }
         }
         let metad = self.leadership.member_addresses();
@@ -232,7 +266,10 @@ impl NodeService for NodeRpc {
         };
         let mounts = slices.into_iter().map(history).collect();
         let to = gate::node()?;
-        self.admin(AdminRequest::DriveMove { drive: DriveId(drive), to, mounts, check_only }).await?;
+        let plan = self.plan_drive_move(DriveId(drive), to, mounts).await?;
+        if !check_only && let Some(op) = plan {
+            self.submit(op).await?;
+        }
         Ok(Response::new(v1::Done {}))
     }
 

@@ -3,21 +3,19 @@
 //! An operation is a client of this metad. Each of its calls passes the gate as a call of the operation's caller, so it
 //! has that caller's rights and appears under that name in the audit log.
 
-use super::dry_run::{self, WithDryRuns};
-use super::internal;
+use super::routes::{self, Routes};
+use super::{dry_run, internal};
 use crate::access::gate;
 use crate::access::upstream::redirect_in;
-use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
 use admin::{apply, doctor};
 use api::error::refusal;
 use api::v1;
-use api::v1::cluster_service_server::ClusterServiceServer;
 use client::control::Control;
 use errors::{ErrorCode, Failure};
+use schema::rpc;
 use tokio::sync::{Semaphore, oneshot};
-use tonic::Response;
-use tonic::service::Routes;
+use tonic::Status;
 
 /// Files are applied one at a time. A request that is repeated after a timeout thus finds the first one finished.
 static WRITERS: Semaphore = Semaphore::const_new(1);
@@ -26,67 +24,70 @@ static READERS: Semaphore = Semaphore::const_new(3);
 /// The stack of a main thread, on which `blockctl` runs the same code.
 const STACK_BYTES: usize = 8 << 20;
 
-impl ClusterRpc {
-    pub(super) async fn run_doctor(&self, request: v1::DiagnoseRequest) -> RpcResult<v1::Diagnosis> {
-        // Only this survey uses metad's certificate. It reads the metads' descriptions of themselves, as any viewer may.
-        let tls = self.members.transport.tls.clone();
-        let survey = doctor::Survey::new(vec![self.members.address.clone()], Some(tls), false);
-        self.operate(&READERS, |control| async move {
-            let mut evidence = doctor::Evidence::new(request.volume);
-            doctor::gather(&control, survey, &mut evidence).await?;
-            Ok(doctor::diagnose(&evidence))
-        })
-        .await
-    }
+pub(super) fn register(routes: &mut Routes) {
+    routes.unary(rpc::Diagnose, diagnose);
+    routes.unary(rpc::ApplyConfig, apply_config);
+    routes.unary(rpc::ExportConfig, export_config);
+}
 
-    pub(super) async fn run_apply(
-        &self,
-        mut request: v1::ApplyConfigRequest,
-    ) -> RpcResult<v1::ConfigChanges> {
-        if request.file.len() > apply::FILE_MAX {
-            let failure = Failure::new(ErrorCode::INVALID_APPLY_FILE, "the file is larger than 1 MiB");
-            return Err(refusal(failure.fix("split the file, or use blockctl apply")));
-        }
-        request.dry_run |= dry_run::current().is_some();
-        let limit = if request.dry_run { &READERS } else { &WRITERS };
-        self.operate(limit, |control| async move { apply::serve(&control, request).await }).await
-    }
+async fn diagnose(metad: ClusterRpc, request: v1::DiagnoseRequest) -> Result<v1::Diagnosis, Status> {
+    // Only this survey uses metad's certificate. It reads the metads' descriptions of themselves, as any viewer may.
+    let tls = metad.members.transport.tls.clone();
+    let survey = doctor::Survey::new(vec![metad.members.address.clone()], Some(tls), false);
+    operate(&metad, &READERS, |control| async move {
+        let mut evidence = doctor::Evidence::new(request.volume);
+        doctor::gather(&control, survey, &mut evidence).await?;
+        Ok(doctor::diagnose(&evidence))
+    })
+    .await
+}
 
-    pub(super) async fn run_export(&self) -> RpcResult<v1::ExportedConfig> {
-        self.operate(&READERS, |control| async move { apply::export(&control).await }).await
+async fn apply_config(
+    metad: ClusterRpc,
+    mut request: v1::ApplyConfigRequest,
+) -> Result<v1::ConfigChanges, Status> {
+    if request.file.len() > apply::FILE_MAX {
+        let failure = Failure::new(ErrorCode::INVALID_APPLY_FILE, "the file is larger than 1 MiB");
+        return Err(refusal(failure.fix("split the file, or use blockctl apply")));
     }
+    request.dry_run |= dry_run::current().is_some();
+    let limit = if request.dry_run { &READERS } else { &WRITERS };
+    operate(&metad, limit, |control| async move { apply::serve(&control, request).await }).await
+}
 
-    /// Runs `operation` on its own thread at normal priority, where parsing a large file cannot delay Raft.
-    ///
-    /// The thread continues if the client disconnects. Otherwise a volume could, for example, lose its old snapshot
-    /// policy without getting the new one.
-    async fn operate<T: Send + 'static, F: Future<Output = admin::Result<T>>>(
-        &self,
-        limit: &'static Semaphore,
-        operation: impl FnOnce(Control) -> F + Send + 'static,
-    ) -> RpcResult<T> {
-        let permit = limit.acquire().await.map_err(internal)?;
-        self.leadership.confirm().await?;
-        let routes = Routes::new(WithDryRuns(ClusterServiceServer::new(self.clone()))).into_axum_router();
-        let routes = routes.layer(tower::util::MapResponseLayer::new(refuse_redirect));
-        let control =
-            Control::over(api::loopback::channel(gate::for_current_caller(self.driver.clone(), routes)));
-        let (sender, result) = oneshot::channel();
-        let run = move || {
-            platform::priority::lower();
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(internal);
-            let _ = sender
-                .send(runtime.and_then(|runtime| runtime.block_on(operation(control)).map_err(refusal)));
-            drop(permit);
-        };
-        std::thread::Builder::new()
-            .name("operation".into())
-            .stack_size(STACK_BYTES)
-            .spawn(run)
-            .map_err(internal)?;
-        result.await.map_err(internal)?.map(Response::new)
-    }
+async fn export_config(metad: ClusterRpc, _: v1::ExportConfigRequest) -> Result<v1::ExportedConfig, Status> {
+    operate(&metad, &READERS, |control| async move { apply::export(&control).await }).await
+}
+
+/// Runs `operation` on its own thread at normal priority, where parsing a large file cannot delay Raft.
+///
+/// The thread continues if the client disconnects. Otherwise a volume could, for example, lose its old snapshot
+/// policy without getting the new one.
+async fn operate<T: Send + 'static, F: Future<Output = admin::Result<T>>>(
+    metad: &ClusterRpc,
+    limit: &'static Semaphore,
+    operation: impl FnOnce(Control) -> F + Send + 'static,
+) -> Result<T, Status> {
+    let permit = limit.acquire().await.map_err(internal)?;
+    metad.leadership.confirm().await?;
+    let routes = routes::router(metad.clone());
+    let routes = routes.layer(tower::util::MapResponseLayer::new(refuse_redirect));
+    let control =
+        Control::over(api::loopback::channel(gate::for_current_caller(metad.driver.clone(), routes)));
+    let (sender, result) = oneshot::channel();
+    let run = move || {
+        platform::priority::lower();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(internal);
+        let _ =
+            sender.send(runtime.and_then(|runtime| runtime.block_on(operation(control)).map_err(refusal)));
+        drop(permit);
+    };
+    std::thread::Builder::new()
+        .name("operation".into())
+        .stack_size(STACK_BYTES)
+        .spawn(run)
+        .map_err(internal)?;
+    result.await.map_err(internal)?
 }
 
 /// Ends an operation when the leader changes. It cannot follow, because it does not have its caller's credential.

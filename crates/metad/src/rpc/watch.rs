@@ -1,69 +1,124 @@
 //! Turns a call that reads into a stream. Each message is a linearizable read with the caller's rights at that time.
 
 use crate::access::gate;
-use crate::rpc::RpcResult;
+use crate::features::health;
 use crate::rpc::execute::ClusterRpc;
+use crate::rpc::routes::Routes;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1;
+use schema::rpc;
 use std::ops::Range;
-use std::pin::Pin;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-pub type Messages<T> = ReceiverStream<Result<T, Status>>;
-
-/// A method of `ClusterService`.
-type Read<R, T> = fn(&ClusterRpc, Request<R>) -> Pin<Box<dyn Future<Output = RpcResult<T>> + Send + '_>>;
+type Messages<T> = ReceiverStream<Result<T, Status>>;
 
 /// The shortest and the longest time between two messages. Within this range, any applied command causes a message.
 type Pace = Range<Duration>;
 
-pub const ON_CHANGE: Pace = Duration::from_millis(100)..Duration::from_secs(1);
-pub const EVERY_SECOND: Pace = Duration::from_secs(1)..Duration::from_secs(1);
-pub const EVERY_REPORT: Pace = REPORT_INTERVAL..REPORT_INTERVAL;
+const ON_CHANGE: Pace = Duration::from_millis(100)..Duration::from_secs(1);
+const EVERY_SECOND: Pace = Duration::from_secs(1)..Duration::from_secs(1);
+const EVERY_REPORT: Pace = REPORT_INTERVAL..REPORT_INTERVAL;
 
 /// Repeats the same request.
-pub fn for_ever<R, T>(request: R, _: &T) -> Option<R> {
+fn for_ever<R, T>(request: R, _: &T) -> Option<R> {
     Some(request)
 }
 
 /// Asks for all events after those that were sent.
-pub fn later_events(request: v1::ListEventsRequest, sent: &v1::Events) -> Option<v1::ListEventsRequest> {
+fn later_events(request: v1::ListEventsRequest, sent: &v1::Events) -> Option<v1::ListEventsRequest> {
     let after = sent.events.last().map_or(request.after, |event| event.number);
     Some(v1::ListEventsRequest { after, limit: u32::MAX })
 }
 
-impl ClusterRpc {
-    /// Streams the responses of `read`. `advance` derives each request from the previous exchange, or ends the stream.
-    pub(super) async fn watch<R: Copy + Send + 'static, T: Send + 'static>(
-        &self,
-        mut request: R,
-        pace: Pace,
-        read: Read<R, T>,
-        advance: fn(R, &T) -> Option<R>,
-    ) -> RpcResult<Messages<T>> {
-        let mut applied = self.leadership.applied();
-        // A redirect or a refusal must be the call's own status, where a forwarding metad and the audit log see it.
-        let mut result = Ok(read(self, Request::new(request)).await?);
-        let (sender, messages) = mpsc::channel(1);
-        let rpc = self.clone();
-        gate::spawn(async move {
-            loop {
-                let next = result.as_ref().ok().and_then(|response| advance(request, response.get_ref()));
-                let (Ok(()), Some(next)) = (sender.send(result.map(Response::into_inner)).await, next) else {
-                    return;
-                };
-                request = next;
-                tokio::time::sleep(pace.start).await;
-                let _ =
-                    tokio::time::timeout(pace.end - pace.start, rpc.leadership.applied_after(applied)).await;
-                applied = rpc.leadership.applied();
-                result = read(&rpc, Request::new(request)).await;
-                result = gate::check_again(&rpc.driver.roster()).and(result);
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(messages)))
+pub(super) fn register(routes: &mut Routes) {
+    routes.stream(rpc::WatchStatus, watch_status);
+    routes.stream(rpc::WatchSamples, watch_samples);
+    routes.stream(rpc::WatchEvents, watch_events);
+    routes.stream(rpc::WatchJobs, watch_jobs);
+    routes.stream(rpc::WatchJob, watch_job);
+}
+
+async fn watch_status(
+    metad: ClusterRpc,
+    request: v1::StatusRequest,
+) -> Result<Messages<v1::ClusterStatus>, Status> {
+    watch(metad, request, EVERY_SECOND, health::status, for_ever).await
+}
+
+async fn watch_samples(
+    metad: ClusterRpc,
+    request: v1::SampleRequest,
+) -> Result<Messages<v1::ClusterSample>, Status> {
+    watch(metad, request, EVERY_REPORT, health::sample, for_ever).await
+}
+
+async fn watch_events(
+    metad: ClusterRpc,
+    mut request: v1::ListEventsRequest,
+) -> Result<Messages<v1::Events>, Status> {
+    // An empty first message has no number from which the second could continue.
+    if request.limit == 0 {
+        metad.leadership.confirm().await?;
+        let last = metad.driver.read(|state| state.header().last_event).await?;
+        request.after = request.after.max(last);
     }
+    let read = |metad: ClusterRpc, request: v1::ListEventsRequest| async move {
+        metad.members.call(rpc::ListEvents, request).await
+    };
+    watch(metad, request, ON_CHANGE, read, later_events).await
+}
+
+async fn watch_jobs(metad: ClusterRpc, request: v1::ListJobsRequest) -> Result<Messages<v1::Jobs>, Status> {
+    let read = |metad: ClusterRpc, request: v1::ListJobsRequest| async move {
+        metad.members.call(rpc::ListJobs, request).await
+    };
+    watch(metad, request, ON_CHANGE, read, for_ever).await
+}
+
+async fn watch_job(metad: ClusterRpc, request: v1::ShowJobRequest) -> Result<Messages<v1::Job>, Status> {
+    let read = |metad: ClusterRpc, request: v1::ShowJobRequest| async move {
+        metad.members.call(rpc::ShowJob, request).await
+    };
+    let until_end = |request, job: &v1::Job| (!job.has_ended()).then_some(request);
+    watch(metad, request, ON_CHANGE, read, until_end).await
+}
+
+/// Streams the responses of `read`. `advance` derives each request from the previous exchange, or ends the stream.
+async fn watch<R, T, F>(
+    metad: ClusterRpc,
+    mut request: R,
+    pace: Pace,
+    read: fn(ClusterRpc, R) -> F,
+    advance: fn(R, &T) -> Option<R>,
+) -> Result<Messages<T>, Status>
+where
+    R: Copy + Send + 'static,
+    T: Send + 'static,
+    F: Future<Output = Result<T, Status>> + Send + 'static,
+{
+    let mut applied = metad.leadership.applied();
+    // A redirect or a refusal must be the call's own status, where a forwarding metad and the audit log see it.
+    let mut result: Result<T, Status> = Ok(read(metad.clone(), request).await?);
+    let (sender, messages) = mpsc::channel(1);
+    gate::spawn(async move {
+        loop {
+            let next = result.as_ref().ok().and_then(|response| advance(request, response));
+            if sender.send(result).await.is_err() {
+                return;
+            }
+            let Some(next) = next else { return };
+            request = next;
+            tokio::time::sleep(pace.start).await;
+            let _ =
+                tokio::time::timeout(pace.end - pace.start, metad.leadership.applied_after(applied)).await;
+            applied = metad.leadership.applied();
+            result = read(metad.clone(), request).await;
+            // This follows the read, so that the caller sees nothing that has happened after its revocation.
+            result = gate::check_again(&metad.driver.roster()).and(result);
+        }
+    });
+    Ok(ReceiverStream::new(messages))
 }

@@ -24,6 +24,7 @@ mod addresses;
 mod handover;
 mod restored;
 mod roles;
+mod volumes;
 
 const KEEPALIVE: Duration = Duration::from_secs(20);
 

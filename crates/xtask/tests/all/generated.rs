@@ -6,8 +6,8 @@
 
 use anyhow::{Context, Result, ensure};
 use e2e::binaries::workspace_root;
-use prost_build::{Config, Module, Service, ServiceGenerator};
-use prost_reflect::EnumDescriptor;
+use prost_build::{Config, Method, Module, Service, ServiceGenerator};
+use prost_reflect::{DynamicMessage, EnumDescriptor};
 use protox::Compiler;
 use std::cell::RefCell;
 use std::fs;
@@ -40,20 +40,49 @@ fn check(path: &str, contents: impl AsRef<[u8]>) -> Result<()> {
     Ok(())
 }
 
-/// Collects the gRPC clients and servers apart from the messages, which must not depend on tonic.
+/// Collects the services, whose code is kept apart from the messages because those must not depend on tonic.
 #[derive(Clone, Default)]
-struct Services(Rc<RefCell<String>>);
+struct Services(Rc<RefCell<Vec<Service>>>);
 
 impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, _messages: &mut String) {
-        if service.name == "MonitorService" {
-            return;
+        if service.name != "MonitorService" {
+            self.0.borrow_mut().push(service);
         }
-        let mut generator = tonic_prost_build::configure().service_generator();
-        let code = &mut *self.0.borrow_mut();
-        generator.generate(service, code);
-        generator.finalize(code);
     }
+}
+
+fn grpc_code(service: Service, with_server: bool) -> String {
+    let mut generator = tonic_prost_build::configure().build_server(with_server).service_generator();
+    let mut code = String::new();
+    generator.generate(service, &mut code);
+    generator.finalize(&mut code);
+    code
+}
+
+/// Returns one client with the calls of all administrative services. metad routes them without a generated server.
+fn administrative_client(services: &[Service]) -> Result<String> {
+    let cluster = services.iter().find(|service| service.name == "ClusterService");
+    let mut merged = cluster.context("ClusterService is missing")?.clone();
+    merged.methods = services.iter().flat_map(|service| service.methods.clone()).collect();
+    let mut code = grpc_code(merged, false);
+    for service in services {
+        for method in &service.methods {
+            let path = |service: &str| format!("\"/blockd.v1.{service}/{}\"", method.proto_name);
+            code = code.replace(&path("ClusterService"), &path(&service.name));
+        }
+    }
+    Ok(code)
+}
+
+/// Returns an invocation of the schema's macro that defines the marker of a call.
+fn marker(method: &Method) -> String {
+    format!("method!({}, {}, {});\n", method.proto_name, method.input_type, method.output_type)
+}
+
+/// Returns whether the Boolean option `name` of `options.proto` is set.
+fn flag(options: &DynamicMessage, name: &str) -> bool {
+    options.extensions().any(|(option, value)| option.name() == name && value.as_bool() == Some(true))
 }
 
 /// Replaces tonic's code for each unary call by a call of `api::unary`, which gives the reason.
@@ -110,13 +139,26 @@ fn the_generated_code_of_the_api_is_current() -> Result<()> {
     // The simulator needs a fixed order of iteration.
     config.btree_map(["labels", "properties", "LabelSnapshotRequest.set", "Marks.backups"]);
     config.enable_type_names().service_generator(Box::new(services.clone()));
-    let mut messages = generate(&compiler, &mut config)?;
     let pool = compiler.descriptor_pool();
+    let with_secrets = Vec::from_iter(
+        pool.all_messages().filter(|message| message.fields().any(|field| flag(&field.options(), "secret"))),
+    );
+    config.skip_debug(with_secrets.iter().map(|message| format!(".{}", message.full_name())));
+    let mut messages = generate(&compiler, &mut config)?;
+    messages.extend(with_secrets.iter().map(|message| format!("redacted!({});\n", message.name())));
     messages
         .extend(pool.all_enums().filter(|enumeration| enumeration.package_name() == "blockd.v1").map(words));
 
+    let (administrative, others): (Vec<_>, Vec<_>) = services.0.take().into_iter().partition(|service| {
+        pool.services().any(|known| known.name() == service.name && flag(&known.options(), "administrative"))
+    });
+    let mut grpc = administrative_client(&administrative)?;
+    grpc.extend(others.into_iter().map(|service| grpc_code(service, true)));
+    let markers = administrative.iter().flat_map(|service| &service.methods).map(marker);
+
+    check("crates/api/schema/generated/rpc.rs", String::from_iter(markers))?;
     check("crates/api/schema/generated/blockd.v1.rs", messages)?;
-    check("crates/api/transport/generated/blockd.v1.rs", share_unary_code(&services.0.take())?)?;
+    check("crates/api/transport/generated/blockd.v1.rs", share_unary_code(&grpc)?)?;
     compiler.include_source_info(false).include_imports(true);
     check("crates/api/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
 }

@@ -1,8 +1,10 @@
 //! Dependencies point from the upper layers of the workspace to the lower ones. See `docs/internals/architecture.md`.
 
+use crate::doc_links::files_below;
 use anyhow::{Context, Result, ensure};
 use e2e::binaries::{cargo, workspace_root};
 use e2e::{Json, Run};
+use std::fs;
 use std::path::Path;
 
 /// The directories of each layer, from the lowest layer to the highest. A crate may use its own layer and lower ones.
@@ -37,6 +39,22 @@ fn no_crate_depends_on_a_higher_layer() -> Result<()> {
             {
                 ensure!(layer_of(path)? <= layer, "{manifest} depends on {path}, which is in a higher layer");
             }
+        }
+    }
+    Ok(())
+}
+
+/// A feature's functions belong to its own module, so that their callers name the feature that they depend on.
+#[test]
+fn no_feature_adds_methods_to_the_core() -> Result<()> {
+    for path in files_below(&workspace_root().join("crates/cluster/src/features"))? {
+        let text = fs::read_to_string(&path)?;
+        for shared in ["MetaState", "Core", "Service"] {
+            ensure!(
+                !text.contains(&format!("impl {shared} {{")),
+                "{} adds methods to {shared}; write functions that take it as an argument",
+                path.display()
+            );
         }
     }
     Ok(())

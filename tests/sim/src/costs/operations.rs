@@ -7,12 +7,12 @@ use crate::workload::driver::RequestKind;
 use crate::workload::guest::{ClientState, Volume};
 use crate::workload::layout::CHUNK_BLOCKS;
 use crate::world::{Failure, Scheduled, World};
-use cluster::AdminRequest;
-use cluster::core::calls::admin::SnapshotName;
+use cluster::features::rewind;
 use node::Event;
 use oracle::VolumeNumber;
 use proto::Span;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_SHIFT_MIN};
+use schema::{rpc, v1};
 
 /// The host on which all guests start.
 pub const GUEST_HOST: HostIndex = 0;
@@ -71,7 +71,7 @@ fn idle_minute(world: &mut World) -> Outcome {
     let minute = Some(world.wall_clock_ms());
     world.run_until(|world| {
         let state = &world.metad.state;
-        state.volumes().keys().all(|volume| state.last_minute(*volume) == minute)
+        state.volumes().keys().all(|volume| rewind::last_minute(state, *volume) == minute)
     })
 }
 
@@ -159,9 +159,9 @@ fn crash(world: &mut World) -> Outcome {
 /// Moves all replicas of a node from its first drive to its second.
 fn drain(world: &mut World) -> Outcome {
     let [from, to] = [0, 1].map(|disk| world.hosts[PEER_HOST].disks[disk].id);
-    world.admin(AdminRequest::DriveRetire { drive: to, retire: false });
+    world.set_draining(to, false);
     world.run_until(|world| !world.metad.state.drives()[&to].retired)?;
-    world.admin(AdminRequest::DriveRetire { drive: from, retire: true });
+    world.set_draining(from, true);
     world.run_until(|world| world.metad.state.replicas_on(from) == 0)
 }
 
@@ -175,7 +175,8 @@ fn rebuild(world: &mut World) -> Outcome {
 /// Adds one chunk.
 fn grow(world: &mut World) -> Outcome {
     let size = world.scenario.bytes_of(&world.volumes[0].layout) + CHUNK_BLOCKS * BLOCK as u64;
-    world.admin(AdminRequest::VolumeResize { name: world.volumes[0].name.clone(), size, shrink: None });
+    let name = world.volumes[0].name.clone();
+    world.call(rpc::ResizeVolume, v1::ResizeVolumeRequest { name, size, ..Default::default() });
     world.run_until(|world| {
         world.volumes[0].current_client().is_some_and(|client| client.size * BLOCK as u64 == size)
     })
@@ -187,30 +188,23 @@ fn create(world: &mut World) -> Outcome {
     let (layout, mix) = world.scenario.volumes[0].clone();
     let number = VolumeNumber(u32::try_from(world.volumes.len() + 1).expect("there are few volumes"));
     world.volumes.push(Volume::new(name.into(), number, layout, mix, false));
-    world.admin(AdminRequest::VolumeCreate {
-        config: Default::default(),
+    let request = v1::CreateVolumeRequest {
         name: name.into(),
         size: world.scenario.bytes_of(&layout),
-        chunk_shift: Some(CHUNK_SHIFT_MIN),
-        class: cluster::Class::of_copies(3),
-        prefer: None,
-    });
+        chunk_bytes: 1 << CHUNK_SHIFT_MIN,
+        copies: 3,
+        ..Default::default()
+    };
+    world.call(rpc::CreateVolume, request);
     world.run_until(|world| world.metad.ready(name))
 }
 
 /// Clones the current contents, and attaches the clone.
 fn clone(world: &mut World) -> Outcome {
     let clone = world.volumes.len();
-    world.admin(AdminRequest::VolumeClone {
-        config: Default::default(),
-        source: world.volumes[0].name.clone(),
-        snapshot: None,
-        name: "clone".into(),
-        size: None,
-        class: None,
-        prefer: None,
-        id: 1,
-    });
+    let source = world.volumes[0].name.clone();
+    let request = v1::CloneVolumeRequest { source, name: "clone".into(), ..Default::default() };
+    world.call(rpc::CloneVolume, request);
     await_guest(world, clone)
 }
 
@@ -219,9 +213,13 @@ fn roll_back(world: &mut World) -> Outcome {
     snapshot(world)?;
     detach(world)?;
     let successor = world.volumes.len();
-    let name =
-        SnapshotName { volume: world.volumes[0].name.clone(), snapshot: world.visible_rows().remove(0).name };
-    world.admin(AdminRequest::VolumeRollback { name, safety: None });
+    let name = v1::SnapshotName {
+        volume: world.volumes[0].name.clone(),
+        snapshot: world.visible_rows().remove(0).name,
+    };
+    let request =
+        v1::RollbackVolumeRequest { name: Some(name), no_safety_snapshot: true, ..Default::default() };
+    world.call(rpc::RollbackVolume, request);
     await_guest(world, successor)
 }
 
@@ -240,21 +238,22 @@ fn expire(world: &mut World) -> Outcome {
     let name = world.volumes[0].name.clone();
     let (volume, _) = world.metad.state.volume_named(&name).expect("the volume exists");
     world.switch_history_of(name, false);
-    world.run_until(|world| world.metad.state.rewind_window_ms(volume) == 0)?;
+    world.run_until(|world| rewind::rewind_window_ms(&world.metad.state, volume) == 0)?;
     world.skip_to_next_minute();
-    world.run_until(|world| world.metad.state.last_minute(volume).is_none())
+    world.run_until(|world| rewind::last_minute(&world.metad.state, volume).is_none())
 }
 
 /// Erases the clone and the volume.
 fn delete(world: &mut World) -> Outcome {
     for name in ["clone".to_owned(), world.volumes[0].name.clone()] {
-        world.admin(AdminRequest::VolumeDelete {
+        let request = v1::DeleteVolumeRequest {
             name: name.clone(),
-            force: Some("not needed any more".into()),
+            force: "not needed any more".into(),
             with_snapshots: true,
-            skip_trash: true,
-            allow_clones: false,
-        });
+            now: true,
+            ..Default::default()
+        };
+        world.call(rpc::DeleteVolume, request);
         world.run_until(|world| world.metad.branch(&name).is_none())?;
     }
     Ok(())

@@ -8,9 +8,10 @@ use crate::cluster::net::{HostIndex, index_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World};
-use cluster::AdminRequest;
+use cluster::Request;
 use medium::Medium;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, ReplicaLocation, Span};
+use schema::{rpc, v1};
 use store::format::FormatParams;
 
 /// The interval at which the operator retries the steps of a replacement.
@@ -192,12 +193,21 @@ impl World {
         let known = self.metad.state.drives();
         let request = match known.get(&old) {
             _ if !known.contains_key(&drive) => {
-                AdminRequest::DriveAdd { node, drive, capacity, path: format!("/dev/sim{disk}") }
+                let path = format!("/dev/sim{disk}");
+                let request = v1::AddDriveToNodeRequest { node: node.0, drive: drive.0, capacity, path };
+                Request::new(rpc::AddDrive, request)
             }
             None => return,
-            Some(_) if self.is_waited_for(old) => AdminRequest::DriveLost { drive: old },
-            Some(o) if !o.retired => AdminRequest::DriveRetire { drive: old, retire: true },
-            Some(_) => AdminRequest::DriveRemove { drive: old },
+            Some(_) if self.is_waited_for(old) => {
+                Request::new(rpc::LoseDrive, v1::LoseDriveRequest { drive: old.0, ..Default::default() })
+            }
+            Some(o) if !o.retired => Request::new(
+                rpc::DrainDrive,
+                v1::DrainDriveRequest { drive: old.0, drain: true, ..Default::default() },
+            ),
+            Some(_) => {
+                Request::new(rpc::RemoveDrive, v1::RemoveDriveRequest { drive: old.0, ..Default::default() })
+            }
         };
         self.submit_admin(request);
         self.accept_losses();
@@ -223,7 +233,8 @@ impl World {
         let names: Vec<String> =
             self.live_volumes().into_iter().map(|v| self.volumes[v].name.clone()).chain(trashed).collect();
         for name in names {
-            self.submit_admin(AdminRequest::VolumeAcceptLoss { name, reason: "its drive is lost".into() });
+            let reason = "its drive is lost".into();
+            self.call(rpc::AcceptLoss, v1::AcceptLossRequest { name, reason, ..Default::default() });
         }
     }
 

@@ -10,6 +10,7 @@ use crate::workload::guest::ClientState;
 use crate::world::{Phase, Scheduled, World};
 use proto::limits::FULL_PERCENT_DEFAULT;
 use proto::{Span, Time};
+use schema::{rpc, v1};
 
 impl World {
     /// Injects one fault, drawing again if the chosen kind is not possible right now.
@@ -480,7 +481,7 @@ impl World {
             FaultStep::Pools => self.pool_step(),
             FaultStep::Grow { volume } => self.grow_to_region(volume),
             FaultStep::Undrain { drive } if self.metad.has_leader() => {
-                self.admin(cluster::AdminRequest::DriveRetire { drive, retire: false });
+                self.set_draining(drive, false);
             }
             FaultStep::Undrain { .. } => self.schedule_step(Span::millis(500), step),
         }
@@ -490,7 +491,7 @@ impl World {
     pub fn set_full_threshold(&mut self, percent: u64) {
         let key = "full_percent".into();
         let value = percent.to_string();
-        self.submit_admin(cluster::AdminRequest::SettingSet { key, value });
+        self.call(rpc::SetConfig, v1::SetConfigRequest { key, value, ..Default::default() });
     }
 
     /// Returns a drained drive to service. A delayed drain command may have been applied after its
@@ -500,7 +501,7 @@ impl World {
         let emptied = self.metad.state.drives().iter().find(|(id, d)| d.retired && installed(**id));
         let emptied = emptied.map(|(id, _)| *id);
         if let Some(drive) = emptied.filter(|_| self.metad.has_leader()) {
-            self.admin(cluster::AdminRequest::DriveRetire { drive, retire: false });
+            self.set_draining(drive, false);
         }
     }
 

@@ -9,9 +9,10 @@ use crate::cluster::net::index_of;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::World;
+use cluster::MetaState;
 use cluster::core::recovery::CONFIG_NUMBER_GAP;
-use cluster::{AdminRequest, MetaState};
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Member, Span};
+use schema::{rpc, v1};
 
 fn volumes(state: &MetaState) -> Vec<(String, BranchId)> {
     state.volumes().values().map(|v| (v.name.clone(), v.branch)).collect()
@@ -125,7 +126,7 @@ impl World {
     /// Discards leftover replicas that newer ones have replaced, and schedules the next round.
     pub fn discard_leftovers(&mut self) {
         for branch in self.metad.state.branches_with_leftovers() {
-            self.submit_admin(AdminRequest::Discard { branch });
+            self.call(rpc::DiscardFound, v1::DiscardFoundRequest { branch: branch.0, ..Default::default() });
         }
         self.schedule_step(Span::secs(1), FaultStep::DiscardLeftovers);
     }

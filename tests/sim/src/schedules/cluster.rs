@@ -3,11 +3,9 @@
 //! A proposal commits at once. The nodes read their duties from the metadata instead of their watch streams.
 
 use super::truth::Truth;
-use cluster::core::calls::admin::{SnapshotName, SnapshotSpec};
-use cluster::features::backups::records::Commit;
-use cluster::features::backups::{Call, Inputs, Request};
+use crate::cluster::metad::inputs_for;
 use cluster::{
-    AdminRefusal, AdminRequest, AdminResponse, MetaState, Op, Service, ServiceEffect, ServiceEvent, Token,
+    AdminRefusal, AdminResponse, Inputs, MetaState, Op, Request, Service, ServiceEffect, ServiceEvent, Token,
 };
 use proto::compat::{Build, SUPPORTED};
 use proto::control::clients::{ClientReport, OpenView};
@@ -16,6 +14,8 @@ use proto::{
     BranchId, ClusterId, DriveId, Epoch, LogIndex, MountId, NodeId, ProcessNumber, RequestId, Span, Time,
 };
 use schema::backups::Record;
+use schema::calls::Method;
+use schema::{rpc, v1};
 use std::collections::{BTreeMap, VecDeque};
 
 pub const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -28,7 +28,7 @@ const ROUND: Span = Span::millis(400);
 /// This many rounds outlast every timeout of a request.
 const ROUNDS_MAX: usize = 200;
 
-pub type Answer = Result<AdminResponse, AdminRefusal>;
+pub type Answer<T> = Result<T, AdminRefusal>;
 
 pub fn drive_of(node: NodeId) -> DriveId {
     DriveId(1000 + u64::from(node.0))
@@ -44,7 +44,7 @@ pub struct Cluster {
     pub clock_errors: BTreeMap<NodeId, i64>,
     pub processes: BTreeMap<NodeId, ProcessNumber>,
     last_id: u64,
-    answers: BTreeMap<Token, Answer>,
+    answers: BTreeMap<Token, Answer<AdminResponse>>,
     /// Whether the current round has committed more than a tick.
     has_changed: bool,
 }
@@ -69,16 +69,22 @@ impl Cluster {
     /// Forms a cluster at the newest feature level.
     pub fn start(&mut self) {
         self.handle(ServiceEvent::BecameLeader);
-        self.must(AdminRequest::ClusterInit { cluster: ClusterId(7), name: "sim".into() });
+        self.submit(Op::ClusterInit { cluster: ClusterId(7), name: "sim".into() });
         for node in NODES {
-            self.must(AdminRequest::NodeAdd {
+            self.submit(Op::NodeAdd {
                 name: format!("node-{}", node.0),
                 zone: String::new(),
                 address: format!("host-{}:1", node.0),
                 identity: node.0.into(),
             });
             let drive = drive_of(node);
-            self.must(AdminRequest::DriveAdd { node, drive, capacity: CAPACITY, path: "p".into() });
+            let request = v1::AddDriveToNodeRequest {
+                node: node.0,
+                drive: drive.0,
+                capacity: CAPACITY,
+                path: "p".into(),
+            };
+            self.must(rpc::AddDrive, request);
             let mounted = MetaRequest::DriveMounted {
                 node,
                 drive,
@@ -92,7 +98,11 @@ impl Cluster {
         }
         self.listen();
         let build = Build { version: "sim".into(), levels: SUPPORTED };
-        self.must(AdminRequest::Versions { metads: [(1, Some(build))].into() });
+        let token = Token(self.next_id());
+        let request = Box::new(Request::new(rpc::ListVersions, v1::ListVersionsRequest {}));
+        let inputs = Inputs { metads: [(1, Some(build))].into(), ..inputs_for(token) };
+        self.handle(ServiceEvent::Call { token, request, dry_run: None, inputs });
+        self.await_answer(token).expect("the leader lists the versions");
     }
 
     pub fn next_id(&mut self) -> u64 {
@@ -136,10 +146,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a request, and runs the cluster until it is answered.
-    pub fn admin(&mut self, request: AdminRequest) -> Answer {
-        let token = Token(self.next_id());
-        self.handle(ServiceEvent::Admin { token, id: Some(RequestId(token.0.into())), request });
+    fn await_answer(&mut self, token: Token) -> Answer<AdminResponse> {
         for _ in 0..ROUNDS_MAX {
             if let Some(answer) = self.answers.remove(&token) {
                 return answer;
@@ -149,26 +156,35 @@ impl Cluster {
         panic!("a request got no answer");
     }
 
-    #[track_caller]
-    pub fn must(&mut self, request: AdminRequest) {
-        self.admin(request).expect("nothing stands in the way of this request");
+    /// Commits a command that metad's I/O layer would build.
+    fn submit(&mut self, op: Op) {
+        let token = Token(self.next_id());
+        self.handle(ServiceEvent::Submit { token, id: None, dry_run: None, op });
+        self.await_answer(token).expect("nothing stands in the way of this command");
     }
 
-    pub fn call(&mut self, call: Call) -> Answer {
-        let id = RequestId(self.next_id().into());
-        self.admin(AdminRequest::Backups(Box::new(Request { call, id, inputs: Inputs::default() })))
+    /// Makes a call, and runs the cluster until it is answered.
+    pub fn call<M: Method>(&mut self, method: M, message: M::Request) -> Answer<M::Response> {
+        let token = Token(self.next_id());
+        let request = Box::new(Request::new(method, message).with_id(Some(RequestId(token.0.into()))));
+        self.handle(ServiceEvent::Call { token, request, dry_run: None, inputs: inputs_for(token) });
+        Ok(self.await_answer(token)?.message(method).expect("the response belongs to the call"))
+    }
+
+    #[track_caller]
+    pub fn must<M: Method>(&mut self, method: M, message: M::Request) -> M::Response {
+        self.call(method, message).expect("nothing stands in the way of this request")
     }
 
     pub fn put<T: Record>(&mut self, name: &str, value: &T) {
-        let writes = [(T::key(name), Some(value.encode()))].into();
-        self.must(AdminRequest::Records(Commit { writes, ..Commit::default() }));
+        let put = [(T::key(name), value.encode())].into();
+        self.must(rpc::CommitRecords, v1::CommitRecordsRequest { put, ..Default::default() });
     }
 
-    pub fn snapshot(&mut self, volume: &str, labels: BTreeMap<String, String>) -> Answer {
-        let id = self.next_id();
-        let name = SnapshotName { volume: volume.into(), snapshot: format!("s{id}") };
-        let items = vec![SnapshotSpec { name, id: id.into() }];
-        self.admin(AdminRequest::SnapshotCreate { items, labels, protect_until_ms: 0 })
+    pub fn snapshot(&mut self, volume: &str, marks: Option<v1::Marks>) -> Answer<v1::Snapshot> {
+        let name = v1::SnapshotName { volume: volume.into(), snapshot: format!("s{}", self.next_id()) };
+        let request = v1::CreateSnapshotsRequest { names: vec![name], marks, ..Default::default() };
+        Ok(self.call(rpc::CreateSnapshots, request)?.snapshots.remove(0))
     }
 
     pub fn send(&mut self, from: NodeId, request: MetaRequest) {

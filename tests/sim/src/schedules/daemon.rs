@@ -3,16 +3,13 @@
 use super::cluster::Cluster;
 use super::truth::Event;
 use crate::rng::Rng;
-use cluster::core::calls::admin::SnapshotName;
-use cluster::features::backups::Call;
-use cluster::{AdminRequest, AdminResponse};
-use prost::Message;
+use cluster::features::backups::is_paused;
 use proto::{BranchId, VolumeId};
 use schedule::calendar::DAY;
 use schema::backups::retention::{expired_backups, expired_snapshots};
 use schema::backups::{Policy, Task, TaskState, Work};
 use schema::tiers::TierWork;
-use schema::v1;
+use schema::{rpc, v1};
 use std::collections::BTreeMap;
 
 pub const REPOSITORY: &str = "vault";
@@ -31,16 +28,14 @@ fn cluster_time(cluster: &Cluster) -> u64 {
 }
 
 fn plan(cluster: &mut Cluster, later_ms: u64) -> Vec<v1::LifecycleStep> {
-    let answer = cluster.call(Call::PlanLifecycle(v1::PlanLifecycleRequest { rule: None, later_ms }));
-    let Ok(AdminResponse::Encoded(bytes)) = answer else { panic!("expected a plan: {answer:?}") };
-    v1::LifecyclePlan::decode(&*bytes).expect("the answer is a plan").steps
+    cluster.must(rpc::PlanLifecycle, v1::PlanLifecycleRequest { rule: None, later_ms }).steps
 }
 
 impl Daemon {
     pub fn step(&mut self, cluster: &mut Cluster, rng: &mut Rng) {
         for v1::LifecycleStep { rule, object, .. } in std::mem::take(&mut self.planned) {
             let request = v1::DeleteByRuleRequest { rule, object, ..Default::default() };
-            if cluster.call(Call::DeleteByRule(request)).is_err() {
+            if cluster.call(rpc::DeleteByRule, request).is_err() {
                 cluster.truth.count(Event::OutdatedStepRefused);
             }
         }
@@ -74,10 +69,9 @@ impl Daemon {
             repository: Some(REPOSITORY.into()),
             ..v1::Marks::equal_to(REPOSITORY, &cluster.next_id().to_string())
         };
-        let labels = schema::marks::encode(BTreeMap::new(), Some(&marks));
-        let Ok(AdminResponse::Snapshots(taken)) = cluster.snapshot(&name, labels) else { return false };
+        let Ok(taken) = cluster.snapshot(&name, Some(marks)) else { return false };
         let backups = self.repository.entry(branch).or_default();
-        backups.push((cluster.truth.add_backup(branch), taken[0].created_ms));
+        backups.push((cluster.truth.add_backup(branch), taken.created_ms));
 
         let policy: Policy = cluster.state.backups().value(POLICY).expect("the policy is never deleted");
         expire_snapshots(cluster, name, &policy);
@@ -92,13 +86,12 @@ impl Daemon {
 }
 
 fn expire_snapshots(cluster: &mut Cluster, volume: String, policy: &Policy) {
-    let list = AdminRequest::SnapshotList { volume: Some(volume), include_cold: false };
-    let Ok(AdminResponse::Snapshots(snapshots)) = cluster.admin(list) else { return };
-    let keep_local = (!cluster.state.is_paused()).then_some(policy.keep_local);
+    let list = v1::ListSnapshotsRequest { volume, include_cold: false };
+    let Ok(v1::Snapshots { snapshots }) = cluster.call(rpc::ListSnapshots, list) else { return };
+    let keep_local = (!is_paused(&cluster.state)).then_some(policy.keep_local);
     for expired in expired_snapshots(&snapshots, REPOSITORY, |_| keep_local) {
-        let name = expired.name.clone().expect("a listed snapshot has a name");
-        let name = SnapshotName { volume: name.volume, snapshot: name.snapshot };
+        let request = v1::DeleteSnapshotRequest { name: expired.name.clone(), ..Default::default() };
         // metad must refuse this while the snapshot has a reader.
-        cluster.admin(AdminRequest::SnapshotDelete { name }).ok();
+        cluster.call(rpc::DeleteSnapshot, request).ok();
     }
 }

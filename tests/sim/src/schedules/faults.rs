@@ -4,12 +4,12 @@ use super::cluster::{Cluster, MOUNT, NODES, drive_of};
 use super::truth::{Event, Intentions};
 use super::workload;
 use crate::rng::Rng;
-use cluster::features::backups::Call;
-use cluster::{AdminRequest, MetaState, Service, ServiceEvent};
+use cluster::{MetaState, Service, ServiceEvent};
 use proto::control::MetaRequest;
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::{BranchId, DriveId, NodeId};
 use schedule::calendar::{DAY, HOUR, MINUTE};
+use schema::{rpc, v1};
 
 #[derive(Default)]
 pub struct Faults {
@@ -34,7 +34,7 @@ impl Faults {
         if self.resume_ms.take_if(|at| *at <= now_ms).is_some() {
             cluster.truth.is_paused = false;
             cluster.truth.count(Event::Resumed);
-            cluster.call(Call::ResumeCluster(Default::default())).expect("the cluster resumes");
+            cluster.must(rpc::ResumeCluster, v1::ResumeClusterRequest::default());
         }
         let has_jobs = cluster.state.backups().pending_tasks().next().is_some();
         if rng.permille(if has_jobs { 100 } else { 3 }) {
@@ -158,13 +158,14 @@ fn reconcile(cluster: &mut Cluster, lost: &MetaState) {
     }
     for (id, row) in cluster.state.trash().clone().into_iter().filter(|(_, row)| is_gone(row.volume.branch)) {
         cluster.truth.condemned = Some(row.volume.branch);
-        cluster.must(AdminRequest::VolumePurge { name: format!("@{id}") });
+        let name = format!("@{id}");
+        cluster.must(rpc::PurgeVolume, v1::PurgeVolumeRequest { name, ..Default::default() });
         cluster.truth.condemned = None;
     }
     assert!(cluster.state.frozen().is_empty(), "branches remain frozen: {:?}", cluster.state.frozen());
     for &branch in lost.branches().keys() {
         if !cluster.state.branches().contains_key(&branch) {
-            cluster.must(AdminRequest::Adopt { branch, name: None });
+            cluster.must(rpc::AdoptVolume, v1::AdoptVolumeRequest { branch: branch.0, ..Default::default() });
         }
     }
 }

@@ -4,16 +4,12 @@ use super::cluster::{Cluster, NODES};
 use super::daemon::{POLICY, REPOSITORY};
 use super::truth::{Event, SCRATCH_PREFIX, TRASH_HOURS};
 use crate::rng::Rng;
-use cluster::features::backups::Call;
-use cluster::features::backups::records::{Commit, Hold};
-use cluster::features::projects::{Config, Property, Value};
-use cluster::{AdminRequest, AdminResponse, Class, SnapshotState};
+use cluster::SnapshotState;
 use proto::control::SessionKind;
 use proto::{BranchId, Span, VolumeId};
 use schedule::calendar::HOUR;
 use schema::backups::{DaemonStatus, RepositoryConfig, Retention};
-use schema::v1;
-use std::collections::BTreeMap;
+use schema::{rpc, v1};
 
 /// There are few names, so that they are reused.
 const NAMES: [&str; 4] = ["db", "tmp1", "tmp2", "tmp3"];
@@ -25,13 +21,15 @@ pub fn configure(cluster: &mut Cluster, rng: &mut Rng) {
     let retention =
         Retention { last: rng.pick(&[1, 2, 3]), daily: rng.pick(&[0, 0, 2]), ..Retention::default() };
     cluster.truth.keep = retention.last;
-    cluster.must(AdminRequest::SettingSet { key: "trash".into(), value: format!("{TRASH_HOURS}h") });
-    cluster.must(AdminRequest::PolicyCreate {
+    let value = format!("{TRASH_HOURS}h");
+    cluster.must(rpc::SetConfig, v1::SetConfigRequest { key: "trash".into(), value, ..Default::default() });
+    let request = v1::CreatePolicyRequest {
         name: SNAPSHOT_POLICY.into(),
         schedules: vec![HOURLY.into()],
-        jitter_ms: 0,
-        retention,
-    });
+        retention: Some(retention.into()),
+        ..Default::default()
+    };
+    cluster.must(rpc::CreatePolicy, request);
     cluster.put(REPOSITORY, &RepositoryConfig::default());
     let host = cluster.state.node_name(NODES[0]);
     cluster.put(&host, &DaemonStatus::default());
@@ -44,7 +42,7 @@ pub fn configure(cluster: &mut Cluster, rng: &mut Rng) {
         ..Default::default()
     };
     let request = v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() };
-    cluster.call(Call::SetBackupPolicy(request)).expect("the policy is valid");
+    cluster.must(rpc::SetBackupPolicy, request);
     change_rule(cluster, false, rng);
     change_rule(cluster, true, rng);
 }
@@ -65,7 +63,7 @@ pub fn step(cluster: &mut Cluster, rng: &mut Rng) {
         (5..=8, Some((_, branch))) => start_guest(cluster, branch, rng),
         (9..=13, Some((_, branch))) => stop_guest(cluster, branch),
         (14..=16, Some((id, _))) => start_reader(cluster, id, rng),
-        (17..=20, Some(_)) => drop(cluster.snapshot(name, BTreeMap::new())),
+        (17..=20, Some(_)) => drop(cluster.snapshot(name, None)),
         (21, Some((_, branch))) => delete(cluster, name, branch, false),
         (22, Some((id, branch))) => hold(cluster, id, branch),
         (23..=28, Some((id, branch))) => release(cluster, id, branch),
@@ -77,7 +75,7 @@ pub fn step(cluster: &mut Cluster, rng: &mut Rng) {
 fn change_rule(cluster: &mut Cluster, snapshots: bool, rng: &mut Rng) {
     let name = String::from(if snapshots { "old-snapshots" } else { "old-volumes" });
     let age_ms = if rng.permille(150) {
-        cluster.call(Call::DeleteLifecycleRule(v1::NameRequest { name, ..Default::default() })).ok();
+        cluster.call(rpc::DeleteLifecycleRule, v1::NameRequest { name, ..Default::default() }).ok();
         None
     } else {
         let rule = v1::LifecycleRule {
@@ -91,7 +89,7 @@ fn change_rule(cluster: &mut Cluster, snapshots: bool, rng: &mut Rng) {
         };
         let age_ms = rule.min_age_ms.filter(|_| rule.enabled);
         let request = v1::SetLifecycleRuleRequest { rule: Some(rule), ..Default::default() };
-        cluster.call(Call::SetLifecycleRule(request)).expect("the rule is valid");
+        cluster.must(rpc::SetLifecycleRule, request);
         age_ms
     };
     match snapshots {
@@ -103,41 +101,45 @@ fn change_rule(cluster: &mut Cluster, snapshots: bool, rng: &mut Rng) {
 fn create(cluster: &mut Cluster, name: &str, rng: &mut Rng) {
     let lifetime_ms = rng.permille(400).then(|| rng.within(1, 8) * HOUR);
     let expiry_ms = lifetime_ms.map(|ms| cluster.truth.now_ms + ms);
-    let properties =
-        lifetime_ms.iter().map(|ms| (Property::ExpiresAfter, Some(Value::Number(*ms)))).collect();
-    cluster.must(AdminRequest::VolumeCreate {
+    let properties = lifetime_ms.iter().map(|ms| ("expires_after".into(), format!("{ms}ms"))).collect();
+    let request = v1::CreateVolumeRequest {
         name: name.into(),
         size: 1 << 24,
-        chunk_shift: Some(24),
-        class: Class::default(),
-        prefer: None,
-        config: Config { properties, ..Config::default() },
-    });
+        chunk_bytes: 1 << 24,
+        copies: 3,
+        config: Some(v1::VolumeConfig { properties, ..Default::default() }),
+        ..Default::default()
+    };
+    cluster.must(rpc::CreateVolume, request);
     let branch = cluster.state.volume_named(name).expect("just created").1.branch;
     cluster.truth.intentions.expiries.extend(expiry_ms.map(|ms| (branch, ms)));
     cluster.advance(Span(0));
     if rng.permille(600) {
-        cluster.must(AdminRequest::PolicyAttach { name: SNAPSHOT_POLICY.into(), volume: name.into() });
+        let request = v1::AttachPolicyRequest {
+            name: SNAPSHOT_POLICY.into(),
+            volume: name.into(),
+            ..Default::default()
+        };
+        cluster.must(rpc::AttachPolicy, request);
     }
 }
 
 pub fn delete(cluster: &mut Cluster, name: &str, branch: BranchId, skip_trash: bool) {
-    let request = AdminRequest::VolumeDelete {
+    let request = v1::DeleteVolumeRequest {
         name: name.into(),
-        force: None,
         with_snapshots: true,
-        skip_trash,
-        allow_clones: false,
+        now: skip_trash,
+        ..Default::default()
     };
     cluster.truth.condemned = Some(branch);
-    cluster.admin(request).ok();
+    cluster.call(rpc::DeleteVolume, request).ok();
     cluster.truth.condemned = None;
 }
 
 fn undelete(cluster: &mut Cluster, name: &str) {
-    let request = AdminRequest::VolumeRestore { name: name.into(), to: None };
-    if let Ok(AdminResponse::VolumeCreated { volume }) = cluster.admin(request) {
-        let row = cluster.state.volumes().get(&volume).expect("the volume stays out of the trash");
+    let request = v1::RestoreVolumeRequest { name: name.into(), ..Default::default() };
+    if let Ok(v1::VolumeCreated { id }) = cluster.call(rpc::RestoreVolume, request) {
+        let row = cluster.state.volumes().get(&VolumeId(id)).expect("the volume stays out of the trash");
         cluster.truth.intentions.expiries.remove(&row.branch);
         cluster.truth.count(Event::VolumeUndeleted);
     }
@@ -176,13 +178,14 @@ fn start_reader(cluster: &mut Cluster, volume: VolumeId, rng: &mut Rng) {
     }
 }
 
-fn hold_request(volume: VolumeId, hold: Option<Hold>) -> AdminRequest {
-    AdminRequest::Records(Commit { holds: [(volume, hold)].into(), ..Commit::default() })
+fn hold_request(change: v1::HoldChange) -> v1::CommitRecordsRequest {
+    v1::CommitRecordsRequest { holds: vec![change], ..Default::default() }
 }
 
 fn hold(cluster: &mut Cluster, volume: VolumeId, branch: BranchId) {
-    let hold = Hold { kind: "standby".into(), reason: "a standby".into(), ticket: 1 };
-    if cluster.admin(hold_request(volume, Some(hold))).is_ok() {
+    let kind = v1::HoldKind::Standby.into();
+    let hold = v1::HoldChange { volume: volume.0, kind, reason: "a standby".into(), ticket: 1 };
+    if cluster.call(rpc::CommitRecords, hold_request(hold)).is_ok() {
         let is_unused = !cluster.truth.guests.contains_key(&branch);
         cluster.truth.require(is_unused, "IN-USE", &format!("the hold of {branch}"));
         cluster.truth.intentions.held.insert(branch);
@@ -193,6 +196,8 @@ fn release(cluster: &mut Cluster, volume: VolumeId, branch: BranchId) {
     if cluster.truth.intentions.held.remove(&branch) {
         cluster.truth.enter_service(branch);
         cluster.truth.count(Event::HoldReleased);
-        cluster.must(hold_request(volume, None));
+        // A change without a reason ends the hold.
+        let release = v1::HoldChange { volume: volume.0, ..Default::default() };
+        cluster.must(rpc::CommitRecords, hold_request(release));
     }
 }

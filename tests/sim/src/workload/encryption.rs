@@ -7,9 +7,11 @@
 use crate::counts::{Fault, Operator};
 use crate::workload::cipher::Pad;
 use crate::world::{Phase, World};
-use cluster::features::projects::{Config, Property, Value};
+use cluster::Request;
+use cluster::features::keys::wrapped_keys;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{Cipher, DataKey, DataKeyId, WrappedKey};
+use schema::{rpc, v1};
 use std::sync::Arc;
 
 /// Creates the cipher of a simulated node. A simulated key begins with its ID.
@@ -36,8 +38,8 @@ impl World {
     }
 
     /// Decides whether the new volume `name` is encrypted, and returns the configuration that requests that.
-    pub fn config_for(&mut self, name: &str, source: Option<&str>) -> Config {
-        let Some(id) = self.draw_key(name, source) else { return Config::default() };
+    pub fn config_for(&mut self, name: &str, source: Option<&str>) -> Option<v1::VolumeConfig> {
+        let id = self.draw_key(name, source)?;
         if self.keys.insert(name.into(), id).is_none() {
             self.counts.operator(if source.is_some() {
                 Operator::EncryptedClone
@@ -45,11 +47,17 @@ impl World {
                 Operator::Encrypted
             });
         }
-        Config {
-            properties: [(Property::Encryption, Some(Value::Name("on".into())))].into(),
-            key: Some(WrappedKey { id, wrapping_key: "sim".into(), ciphertext: String::new() }),
-            ..Config::default()
-        }
+        let properties = [("encryption".into(), "on".into())].into();
+        Some(v1::VolumeConfig { properties, ..Default::default() })
+    }
+
+    /// Returns the key that metad's I/O layer would generate, if `request` creates an encrypted volume.
+    pub fn new_key_for(&self, request: &Request) -> Option<WrappedKey> {
+        let name = match request.get(rpc::CreateVolume) {
+            Some(creation) => creation.name,
+            None => request.get(rpc::CloneVolume)?.name,
+        };
+        Some(WrappedKey { id: self.key_named(&name)?, wrapping_key: "sim".into(), ciphertext: String::new() })
     }
 
     /// Does what metad's I/O layer does with a request for keys. It fails now and then during the faults.
@@ -58,7 +66,7 @@ impl World {
         if is_down {
             self.counts.fault(Fault::KeyServiceDown);
         }
-        if is_down || ids.iter().any(|id| !self.metad.state.wrapped_keys().contains_key(id)) {
+        if is_down || ids.iter().any(|id| !wrapped_keys(&self.metad.state).contains_key(id)) {
             return MetaResponse::Refused(MetaRefusal::KeyUnavailable { reason: "simulated".into() });
         }
         let key = |id: &DataKeyId| DataKey::from_bytes(&[&id.0.to_le_bytes()[..], &[0; 56]].concat());

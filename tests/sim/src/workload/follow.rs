@@ -5,13 +5,12 @@
 use crate::cluster::net::index_of;
 use crate::counts::Operator;
 use crate::world::{Phase, World};
-use cluster::AdminRequest;
 use cluster::core::commands::command::PlaceItem;
-use cluster::features::projects::{CatalogRequest, Config, Property, Value};
+use cluster::features::projects::Property;
 use proto::BranchId;
 
 /// The value of `follow_after`. It is the shortest one, so that moves start between two faults.
-const WAIT_MS: u64 = 1000;
+const WAIT: &str = "1s";
 
 impl World {
     /// Sets `follow_after` on the attached volumes that lack it. Small drives have no space for the moves.
@@ -27,10 +26,7 @@ impl World {
         });
         let names = Vec::from_iter(lacking.map(|(_, row)| row.name.clone()));
         for name in names {
-            let properties = [(Property::FollowAfter, Some(Value::Number(WAIT_MS)))].into();
-            let config = Config { properties, ..Config::default() };
-            let request = CatalogRequest::Configure { name, change: Default::default(), config };
-            self.submit_admin(AdminRequest::Catalog(request));
+            self.set_property(name, Property::FollowAfter, WAIT);
         }
     }
 

@@ -5,8 +5,9 @@
 use crate::cluster::metad::HostCall;
 use crate::counts::Property;
 use crate::world::World;
-use cluster::AdminRequest;
+use cluster::Request;
 use cluster::core::branches::rows::SnapshotState;
+use schema::rpc;
 use schema::v1::{AwaitFreezeRequest, FreezeState};
 
 impl World {
@@ -48,6 +49,6 @@ impl World {
         // Without the volume's ID, the leader responds at once.
         let request =
             AwaitFreezeRequest { name, volume_id: 0, mapping, round: host.round, state: host.state.into() };
-        self.call_from_host(HostCall::AwaitFreeze { volume }, AdminRequest::AwaitFreeze(request));
+        self.call_from_host(HostCall::AwaitFreeze { volume }, Request::new(rpc::AwaitFreeze, request));
     }
 }

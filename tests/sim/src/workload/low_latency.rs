@@ -5,8 +5,7 @@
 
 use crate::cluster::net::index_of;
 use crate::world::{Phase, World};
-use cluster::AdminRequest;
-use cluster::features::projects::{CatalogRequest, Config, Property, Value};
+use cluster::features::projects::{Property, catalog_entry};
 use proto::Span;
 use std::collections::BTreeSet;
 
@@ -24,15 +23,13 @@ impl World {
         }
         let lacking = state.volumes().iter().filter(|(id, row)| {
             state.branches()[&row.branch].guest().is_some()
-                && state.catalog_entry(**id).is_none_or(|entry| !entry.local.contains_key(&Property::Latency))
+                && catalog_entry(state, **id)
+                    .is_none_or(|entry| !entry.local.contains_key(&Property::Latency))
         });
         let names = Vec::from_iter(lacking.map(|(_, row)| row.name.clone()));
         self.hosts[0].disks.iter_mut().for_each(|disk| disk.latency.flush = SLOW_FLUSH);
         for name in names {
-            let properties = [(Property::Latency, Some(Value::Name("low".into())))].into();
-            let config = Config { properties, ..Config::default() };
-            let request = CatalogRequest::Configure { name, change: Default::default(), config };
-            self.submit_admin(AdminRequest::Catalog(request));
+            self.set_property(name, Property::Latency, "low");
         }
     }
 

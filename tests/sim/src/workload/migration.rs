@@ -10,9 +10,9 @@ use crate::cluster::net::HostIndex;
 use crate::counts::{Fault, Operator};
 use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
-use cluster::AdminRequest;
 use node::Event;
 use proto::{ExportId, Span};
+use schema::{rpc, v1};
 
 impl World {
     /// Advances a volume's migration by one step, or starts a new one.
@@ -57,11 +57,9 @@ impl World {
         }
         let name = self.volumes[volume].name.clone();
         self.counts.operator(Operator::Migrate);
-        self.submit_admin(AdminRequest::VolumeMigrate {
-            name: name.clone(),
-            to: Some(format!("n{}", host + 1)),
-            force: None,
-        });
+        let to = format!("n{}", host + 1);
+        let request = v1::MigrateVolumeRequest { name: name.clone(), to, ..Default::default() };
+        self.call(rpc::MigrateVolume, request);
         let run_id = self.hosts[host].run_id;
         let export = ExportId(self.rng.next() >> 1);
         let v = &mut self.volumes[volume];

@@ -5,9 +5,11 @@
 use crate::counts::Operator;
 use crate::faults::FaultStep;
 use crate::world::{Phase, World};
-use cluster::core::placement::pools::{DEFAULT_POOL, FailureDomain, PoolOp, PoolRequest};
-use cluster::{AdminRequest, JobKind, JobState, Op};
+use cluster::core::placement::pools::{DEFAULT_POOL, PoolOp};
+use cluster::{JobKind, JobState, Op};
 use proto::Span;
+use schema::rpc;
+use schema::v1::{self, FailureDomain};
 
 const POOLS: [&str; 2] = [DEFAULT_POOL, "second"];
 /// With this many nodes, a pool can lose one drive and still hold any number of copies that the operator chooses.
@@ -41,11 +43,12 @@ impl World {
         }
         let pool = self.rng.pick(&POOLS).to_owned();
         match (self.rng.below(10), self.running_relocation()) {
-            (0, Some(job)) => self.submit_admin(AdminRequest::JobCancel { job }),
+            (0, Some(job)) => {
+                self.call(rpc::CancelJob, v1::CancelJobRequest { id: job.0, ..Default::default() })
+            }
             (1, _) if self.hosts.len() >= SPARE_DRIVE_NODES => {
-                let drives = [self.hosts[SPARE_DRIVE_NODES - 1].disks[1].id].into();
-                let op = PoolOp::Assign { pool, create: false, from: None, drives, keep_data: false };
-                self.submit_admin(AdminRequest::Pools(PoolRequest::Change(op)));
+                let drives = vec![self.hosts[SPARE_DRIVE_NODES - 1].disks[1].id.0];
+                self.call(rpc::AssignDrives, v1::AssignDrivesRequest { pool, drives, ..Default::default() });
             }
             _ => {
                 let volume = self.random_volume();
@@ -58,13 +61,13 @@ impl World {
     }
 
     fn move_volume(&mut self, name: String, pool: Option<String>, domain: Option<FailureDomain>) {
-        self.submit_admin(AdminRequest::Pools(PoolRequest::Move {
+        let request = v1::MoveVolumeRequest {
             name,
-            pool,
-            domain,
-            zones: None,
-            used: None,
-        }));
+            pool: pool.unwrap_or_default(),
+            failure_domain: domain.unwrap_or_default().into(),
+            ..Default::default()
+        };
+        self.call(rpc::MoveVolume, request);
     }
 
     /// Returns a running job that moves a volume or clears a drive.

@@ -12,10 +12,11 @@ use crate::cluster::net::HostIndex;
 use crate::counts::Operator;
 use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
-use cluster::AdminRequest;
-use cluster::features::publications::{Action, Publication};
+use cluster::Request;
+use cluster::features::publications::Publication;
 use node::{Event, ResumePoint};
 use proto::{ExportId, Span, Time};
+use schema::{rpc, v1};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Role {
@@ -77,15 +78,16 @@ impl World {
         Some(device.host)
     }
 
-    /// Returns the request for `action` at the current revision, and sometimes keeps a copy to deliver it late.
-    fn revised_request(&mut self, volume: usize, action: Action) -> AdminRequest {
-        let revision = self.publication_of(volume).map(|own| own.revision);
-        let request = self.provision(volume, action.at(revision));
+    fn revision_of(&self, volume: usize) -> Option<u64> {
+        self.publication_of(volume).map(|own| own.revision.0)
+    }
+
+    /// Sometimes keeps a copy of a request that names a revision, in order to deliver it late.
+    fn maybe_repeat_late(&mut self, request: &Request) {
         if self.rng.permille(300) {
             let due = self.now + Span::millis(self.rng.within(100, 15_000));
             self.late_requests.push((due, request.clone()));
         }
-        request
     }
 
     /// Lets Kubernetes and all its hosts act once.
@@ -177,7 +179,13 @@ impl World {
         self.set_role(device, Role::Removed);
         self.disconnect_device(device);
         if self.is_migratable(volume) && self.rng.permille(500) {
-            self.submit_admin(self.provision(volume, Action::Unclaim { mapping: device as u64 }));
+            let request = v1::ClaimVolumeRequest {
+                name: self.volumes[volume].name.clone(),
+                mapping: device as u64,
+                release: true,
+                ..Default::default()
+            };
+            self.call(rpc::ClaimVolume, request);
         }
     }
 
@@ -191,10 +199,6 @@ impl World {
             self.end_client(volume, index);
             self.schedule_event(Span(1), host, run_id, Event::CloseExport { export });
         }
-    }
-
-    fn provision(&self, volume: usize, action: Action) -> AdminRequest {
-        AdminRequest::Provision { name: self.volumes[volume].name.clone(), action }
     }
 
     /// Reacts to a lost claim, and to the faults that displace a guest.
@@ -242,19 +246,28 @@ impl World {
         let is_published = self.publication_of(volume).is_some_and(|own| own.hosts.contains(&host));
         let is_wanted = unpublish_at == Time::NEVER;
         if is_wanted {
-            self.submit_admin(AdminRequest::HostReport { host: host.clone() });
+            self.call(rpc::ReportHost, v1::ReportHostRequest { host: host.clone() });
         }
         let request = match (is_wanted, is_published) {
             _ if self.rng.permille(500) || !self.is_latest_of_its_host(device) => return,
-            (true, false) if self.is_migratable(volume) => {
-                self.provision(volume, Action::PublishMigratable { host })
+            (true, false) => {
+                let migratable = self.is_migratable(volume);
+                let message = v1::PublishVolumeRequest { name, host, migratable, ..Default::default() };
+                Request::new(rpc::PublishVolume, message)
             }
-            (true, false) => self.provision(volume, Action::Publish { host, read_only: false }),
             // Only the kubelet is silent, so the leader must refuse.
-            (true, true) if self.rng.permille(50) => AdminRequest::HostFence { name, host },
-            (false, true) if awaits_fence => AdminRequest::HostFence { name, host },
+            (true, true) if self.rng.permille(50) => {
+                Request::new(rpc::FenceHost, v1::FenceHostRequest { name, host, ..Default::default() })
+            }
+            (false, true) if awaits_fence => {
+                Request::new(rpc::FenceHost, v1::FenceHostRequest { name, host, ..Default::default() })
+            }
             (false, true) if unpublish_at <= self.now => {
-                self.revised_request(volume, Action::Unpublish { host: Some(host) })
+                let revision = self.revision_of(volume);
+                let message = v1::UnpublishVolumeRequest { name, host, revision, ..Default::default() };
+                let request = Request::new(rpc::UnpublishVolume, message);
+                self.maybe_repeat_late(&request);
+                request
             }
             (false, false) if awaits_fence => {
                 self.devices[device].awaits_fence = false;
@@ -308,10 +321,20 @@ impl World {
         let resume = point.is_some();
         let is_published = self.publication_of(volume).is_some_and(|own| own.hosts.contains(&host));
         if resume || is_published {
-            let action = Action::Claim { host, mapping: device as u64, ticket, resume };
+            let message = v1::ClaimVolumeRequest {
+                name: self.volumes[volume].name.clone(),
+                host,
+                mapping: device as u64,
+                ticket,
+                resume,
+                revision: if resume { None } else { self.revision_of(volume) },
+                ..Default::default()
+            };
+            let request = Request::new(rpc::ClaimVolume, message);
             // A late claim with `resume` only replaces the ticket, and the checker orders connections by ticket.
-            let request =
-                if resume { self.provision(volume, action) } else { self.revised_request(volume, action) };
+            if !resume {
+                self.maybe_repeat_late(&request);
+            }
             self.call_from_host(HostCall::Claim { ticket }, request);
         }
     }

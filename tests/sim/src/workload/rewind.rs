@@ -7,12 +7,14 @@ use crate::cluster::metad::wall_ms;
 use crate::counts::{Fault, Operator};
 use crate::workload::operator::SnapshotRow;
 use crate::world::World;
-use cluster::AdminRequest;
-use cluster::features::projects::{CatalogRequest, Config, Property, Value};
+use cluster::features::projects::{CatalogOp, Config, Property, Value};
+use cluster::features::rewind::rewind_window_ms;
 use cluster::service::ServiceEvent;
+use cluster::{Op, Request};
 use proto::text::format_minute;
-use proto::{BranchId, Generation};
+use proto::{BranchId, Generation, RequestId};
 use schedule::calendar::MINUTE;
+use schema::{rpc, v1};
 
 /// How long a minute lasts. A run is shorter than a real one.
 const SHORT_MINUTE_MS: u64 = 4000;
@@ -58,7 +60,7 @@ impl World {
     /// Returns the names of the volumes whose history is on, or else of those whose history is off.
     pub fn volumes_with_history(&self, is_on: bool) -> Vec<String> {
         let state = &self.metad.state;
-        let volumes = state.volumes().iter().filter(|(id, _)| (state.rewind_window_ms(**id) > 0) == is_on);
+        let volumes = state.volumes().iter().filter(|(id, _)| (rewind_window_ms(state, **id) > 0) == is_on);
         volumes.map(|(_, row)| row.name.clone()).collect()
     }
 
@@ -78,19 +80,20 @@ impl World {
         let state = &self.metad.state;
         let with_points = state.trash().iter().filter(|(id, _)| state.history(**id).next().is_some());
         for name in Vec::from_iter(with_points.map(|(_, row)| row.volume.name.clone())) {
-            self.submit_admin(AdminRequest::VolumeRestore { name, to: None });
+            self.call(rpc::RestoreVolume, v1::RestoreVolumeRequest { name, ..Default::default() });
         }
     }
 
     pub fn switch_history_of(&mut self, name: String, is_on: bool) {
+        let Some((volume, _)) = self.metad.state.volume_named(&name) else { return };
         let group = (self.scenario.operator.groups > 0).then(|| Value::Name("all".into()));
         let window = is_on.then_some(Value::Number(self.scenario.rewind_window.as_millis()));
         let config = Config {
             properties: [(Property::Rewind, window), (Property::RewindGroup, group)].into(),
             ..Config::default()
         };
-        let request = CatalogRequest::Configure { name, change: Default::default(), config };
-        self.submit_admin(AdminRequest::Catalog(request));
+        // `SetVolume` refuses a window of less than a minute, but points must expire within a run.
+        self.submit_op(Op::Catalog(CatalogOp::Configure { volume, change: Default::default(), config }));
     }
 
     /// Tells the checker of the points that the newest command has begun. Their ID is its log index.
@@ -130,12 +133,14 @@ impl World {
                 hidden: true,
             }));
         } else {
-            let id = u128::from(self.rng.next()) << 64;
-            self.record_snapshot_request(format!("before-rollback-{:08x}", id >> 96), 1);
-            self.begin_offline_op(
-                volume,
-                AdminRequest::VolumeRewind { names: vec![name], minute_ms: point.last_ms, id },
-            );
+            let id = RequestId(u128::from(self.rng.next()) << 64);
+            let message = v1::RewindVolumesRequest {
+                names: vec![name],
+                minute_ms: point.last_ms,
+                ..Default::default()
+            };
+            let request = self.with_safety_snapshot(Request::new(rpc::RewindVolumes, message), id);
+            self.begin_offline_op(volume, request);
         }
     }
 }

@@ -201,7 +201,7 @@ pub struct World {
     /// Every block device that a Kubernetes host has had in this run.
     pub devices: Vec<Device>,
     /// Requests of Kubernetes that a hung metad holds, each with the time at which it forwards them.
-    pub late_requests: Vec<(Time, cluster::AdminRequest)>,
+    pub late_requests: Vec<(Time, cluster::Request)>,
     pub counts: Counts,
     pub trace: Trace,
     pub phase: Phase,

@@ -4,10 +4,11 @@ use crate::cluster::net::{HostIndex, node_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, START, Scheduled, World};
+use cluster::Op;
 use cluster::core::membership::settings::Setting;
-use cluster::{AdminRequest, Class, Op};
 use proto::limits::LEASE_EXPIRY_WAIT;
 use proto::{Span, Time};
+use schema::{rpc, v1};
 use store::FormatParams;
 
 /// The volumes must be ready and aged by this time.
@@ -120,15 +121,15 @@ impl World {
         for v in 0..self.volumes.len() {
             let name = self.volumes[v].name.clone();
             if self.metad.branch(&name).is_none() && may_create {
-                let request = AdminRequest::VolumeCreate {
+                let request = v1::CreateVolumeRequest {
                     config: self.config_for(&name, None),
                     name,
                     size: self.scenario.initial_size(&self.volumes[v].layout),
-                    chunk_shift: Some(proto::limits::CHUNK_SHIFT_MIN),
-                    class: Class::of_copies(self.scenario.redundancy.copies[v]),
-                    prefer: None,
+                    chunk_bytes: 1 << proto::limits::CHUNK_SHIFT_MIN,
+                    copies: self.scenario.redundancy.copies[v].into(),
+                    ..Default::default()
                 };
-                self.admin(request);
+                self.call(rpc::CreateVolume, request);
             }
         }
         // A node announces a mounted drive by closing its links, and LOAD is about the effects of load alone.

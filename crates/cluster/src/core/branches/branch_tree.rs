@@ -7,6 +7,7 @@
 //! A fork always has a higher ID than its parent, so parent links cannot form a cycle.
 
 use crate::core::branches::rows::Branch;
+use crate::core::hooks::Fact;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
@@ -78,7 +79,7 @@ impl MetaState {
             self.mark_dirty(Key::Damage(branch));
         }
         self.branches.remove(&branch);
-        self.release_key(branch);
+        self.announce(Fact::BranchRemoved(branch));
         self.index.unhealthy.remove(&branch);
         self.index.unclosed.remove(&branch);
         self.index.branches.remove(&(volume, branch));

@@ -2,14 +2,15 @@
 //! proposed.
 //!
 //! A dry run takes the same path as a real request until its command is submitted, so it meets the same
-//! checks, and a new kind of request needs no code here. A seal is assumed to succeed.
+//! checks, and a new kind of request needs no code here. A seal is assumed to succeed, and so is the takeover
+//! of a volume from a failed node.
 
 use crate::core::calls::ids::{Proposal, Token};
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Command;
 use crate::state::MetaState;
 use proto::{LogIndex, RequestId};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of commands that are remembered for later requests of their dry runs.
 const COMMANDS_MAX: usize = 256;
@@ -25,6 +26,8 @@ struct Origin {
 pub(crate) struct DryRuns {
     /// The requests that await a response.
     open: BTreeMap<Token, Origin>,
+    /// The open requests that have recorded a command. Their handlers continue on its result.
+    with_commands: BTreeSet<Token>,
     /// The commands that recent dry runs would have proposed, oldest first.
     commands: VecDeque<(Origin, Command)>,
     /// The requests whose last command has yet to be evaluated.
@@ -41,6 +44,11 @@ impl DryRuns {
 
     pub(crate) fn end(&mut self, token: Token) {
         self.open.remove(&token);
+        self.with_commands.remove(&token);
+    }
+
+    pub(crate) fn has_commands(&self, token: Token) -> bool {
+        self.with_commands.contains(&token)
     }
 
     pub(crate) fn contains(&self, token: Token) -> bool {
@@ -55,6 +63,7 @@ impl DryRuns {
             self.commands.pop_front();
         }
         self.commands.push_back((self.open[&token], command));
+        self.with_commands.insert(token);
         self.due.extend(proposal.map(|proposal| (token, proposal)));
     }
 

@@ -1,17 +1,9 @@
 //! Resolves the names in a request.
 
-use crate::core::calls::admin::SnapshotName;
-use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::Op;
 use crate::state::MetaState;
 use proto::{BranchId, DriveId, Generation, NodeId, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
-
-/// The result of handling an administrative request: an immediate response, or a command to propose.
-pub(crate) enum Decided {
-    Answer(AdminResponse),
-    Command(Op),
-}
+use schema::v1::SnapshotName;
 
 /// Returns the nodes and zones of the given drives.
 pub(crate) fn nodes_and_zones(state: &MetaState, drives: &[DriveId]) -> (Vec<NodeId>, Vec<String>) {

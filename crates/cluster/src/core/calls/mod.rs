@@ -1,13 +1,14 @@
-//! The path of an administrator's request through the leader, from the check of its caller to its response.
+//! The parts from which the handlers of calls are built: the caller's scope, lookups, waits, dry runs and proposals.
+//!
+//! `dispatcher.rs` takes each call through them.
 
-pub mod admin;
+pub(crate) mod call;
 pub(crate) mod closing;
 pub(crate) mod dry_run;
+pub(crate) mod finish;
 pub(crate) mod ids;
 pub(crate) mod lookup;
 pub(crate) mod proposals;
-mod reads;
-mod requests;
 pub(crate) mod retries;
 pub(crate) mod scope;
 #[cfg(test)]

@@ -2,14 +2,15 @@
 
 use crate::core::calls::ids::{Proposal, ProposalKey, Token};
 use crate::core::commands::command::{Command, Op};
-use crate::service::{Service, ServiceEffect};
+use crate::core::leader::Core;
+use crate::service::ServiceEffect;
 use proto::compat::FeatureLevel;
 use proto::control::MetaResponse;
 use proto::{RequestId, Span};
 use schema::refusal::AdminRefusal;
 use schema::roles::Principal;
 
-impl Service {
+impl Core {
     /// Refuses an operation above the cluster's feature level, because an older metad could not apply it.
     fn check_level(&self, op: &Op) -> Result<(), AdminRefusal> {
         let needed = op.level();
@@ -25,7 +26,7 @@ impl Service {
                 // Nodes repeat their registrations, and the attaches that were refused.
                 // Daemons on the cluster's own hosts write their progress to records.
                 let is_routine = caller.principal == Principal::Node
-                    || matches!(&*caller.entry.action, "CommitRecords" | "SubmitWork");
+                    || schema::calls::all().get(&caller.entry.action).is_some_and(|call| call.is_routine);
                 Op::Audited {
                     entry: Box::new(caller.entry.clone().sanitized()),
                     is_routine,
@@ -95,6 +96,13 @@ impl Service {
         self.internal.insert(proposal, key);
         self.internal_keys.insert(key);
         true
+    }
+
+    /// Adds a command to the dry run of `token` that would precede the command of the real call.
+    pub(crate) fn assume(&mut self, token: Token, op: Op) {
+        let command =
+            Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request: None, caller: None, op };
+        self.dry_runs.record(token, command, None);
     }
 
     pub(crate) fn latest_proposal(&self) -> Proposal {

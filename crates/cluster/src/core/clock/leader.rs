@@ -7,7 +7,7 @@
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::{NodeId, Span, Time};
@@ -85,7 +85,7 @@ const TICK_INTERVAL_MS: u64 = 60_000;
 /// The delay before a tick that was not committed is proposed again.
 const TICK_RETRY: Span = Span::secs(5);
 
-impl Service {
+impl Core {
     /// Returns the cluster's uptime in milliseconds.
     pub(crate) fn uptime_ms(&self) -> u64 {
         self.uptime.at(self.now)

@@ -1,11 +1,9 @@
 //! The result of applying a command.
 
 use crate::core::tables::KeyChange;
-use crate::features::projects::Owner;
 use proto::control::MetaResponse;
 use proto::{BranchId, ClusterId, Generation, JobId, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
-use schema::v1;
 use serde::{Deserialize, Serialize};
 
 /// The response to a command, for its proposer.
@@ -28,10 +26,10 @@ pub struct Outcome {
     pub changes: Vec<KeyChange>,
 }
 
-/// The response to an administrator's request that succeeded.
+/// The result of an administrator's command or call that succeeded.
 ///
-/// The response cache stores the results of commands, so the variants keep their positions. The messages of the API
-/// come only from the leader's reads, and are never stored.
+/// The response cache stores a result by the position of its variant. The `Reserved` variants only hold their positions,
+/// and never occur.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum AdminResponse {
@@ -40,66 +38,67 @@ pub enum AdminResponse {
     /// The request was a dry run, and its command would have succeeded.
     DryRunPassed,
     /// The new cluster's ID.
-    ClusterCreated { cluster: ClusterId },
-    /// The cluster's status.
-    Cluster(#[serde(skip)] Box<v1::ClusterStatus>),
-    /// All settings.
-    Settings(#[serde(skip)] Vec<v1::Setting>),
-    /// Events, oldest first.
-    Events(#[serde(skip)] Vec<v1::Event>),
+    ClusterCreated {
+        cluster: ClusterId,
+    },
+    Reserved3,
+    Reserved4,
+    Reserved5,
     /// The ID of the node that was added or registered, and of its cluster.
-    NodeAdded { node: NodeId, cluster: ClusterId },
-    /// All nodes, or the requested one.
-    Nodes(#[serde(skip)] Vec<v1::Node>),
-    /// The effect that stopping a node would have.
-    StopImpact(#[serde(skip)] Box<v1::StopCheck>),
-    /// All drives, or the requested one.
-    Drives(#[serde(skip)] Vec<v1::Drive>),
+    NodeAdded {
+        node: NodeId,
+        cluster: ClusterId,
+    },
+    Reserved7,
+    Reserved8,
+    Reserved9,
     /// The ID of a volume that was created, cloned, restored or adopted.
-    VolumeCreated { volume: VolumeId },
-    /// All volumes.
-    Volumes(#[serde(skip)] Vec<v1::VolumeSummary>),
-    /// The details of one volume.
-    Volume(#[serde(skip)] Box<v1::Volume>),
-    /// Whether the condition of a `VolumeWait`, `VolumeReconnect` or `VolumeMigrate` request holds.
+    VolumeCreated {
+        volume: VolumeId,
+    },
+    Reserved11,
+    Reserved12,
+    /// Whether an `Op::Migrate` has left the volume with a target to migrate to.
     ConditionMet(bool),
-    /// The consequences of accepting a volume's stale replicas.
-    StalePlan(#[serde(skip)] Box<v1::StalePlan>),
-    /// The progress or result of a verification.
-    Verification(#[serde(skip)] v1::Verification),
-    /// The progress or result of a space measurement.
-    Space(#[serde(skip)] Box<v1::VolumeSpace>),
-    /// The snapshots are committed but may not be sealed yet. The service holds this response back, and
-    /// replaces it with `Snapshots` when they are.
-    SnapshotsStarted { keys: Vec<(BranchId, Generation)> },
-    /// The snapshots that were requested or created.
-    Snapshots(#[serde(skip)] Vec<v1::Snapshot>),
+    Reserved14,
+    Reserved15,
+    Reserved16,
+    /// The snapshots are committed but may not be sealed yet.
+    SnapshotsStarted {
+        keys: Vec<(BranchId, Generation)>,
+    },
+    Reserved18,
     /// The ID of the new job, or of the identical job that was already running.
-    JobStarted { job: JobId },
-    /// All jobs, or the requested one.
-    Jobs(#[serde(skip)] Vec<v1::Job>),
+    JobStarted {
+        job: JobId,
+    },
+    Reserved20,
     /// The deleted volume is retained in the trash until this time, in Unix milliseconds.
-    Trashed { until_ms: u64 },
-    /// The volumes in the trash, most recently deleted first.
-    Trash(#[serde(skip)] Vec<v1::TrashedVolume>),
-    /// All policies, or the requested one.
-    Policies(#[serde(skip)] Vec<v1::Policy>),
-    /// Drives with replicas that belong to no volume.
-    Orphans(#[serde(skip)] Vec<v1::Orphans>),
-    /// Branches that were found on drives after a restore.
-    Found(#[serde(skip)] Vec<v1::FoundVolume>),
+    Trashed {
+        until_ms: u64,
+    },
+    Reserved22,
+    Reserved23,
+    Reserved24,
+    Reserved25,
     /// The daemon that a token has enrolled.
     Enrolled(crate::features::access::Enrolled),
-    /// The feature level and the daemons' programs.
-    Versions(#[serde(skip)] Box<v1::Versions>),
-    /// The projects or the classes.
-    Definitions(Owner, #[serde(skip)] Vec<v1::Definition>),
-    /// The properties of a volume.
-    Properties(#[serde(skip)] Vec<v1::PropertyValue>),
-    /// All pools.
-    Pools(#[serde(skip)] Vec<v1::Pool>),
+    Reserved27,
+    Reserved28,
+    Reserved29,
+    Reserved30,
     /// The version of the records that a commit has written.
-    Committed { version: u64 },
-    /// The response to a call about backups or freezes, as an encoded message of the API.
+    Committed {
+        version: u64,
+    },
+    /// The response to a call, as an encoded message of the API. It is never stored.
     Encoded(#[serde(skip)] Vec<u8>),
+}
+
+impl AdminResponse {
+    /// Returns the message in the response to the call `M`, or `None` if the response has none, as after a dry run.
+    pub fn message<M: schema::calls::Method>(&self, _: M) -> Option<M::Response> {
+        let AdminResponse::Encoded(bytes) = self else { return None };
+        prost::Message::decode(bytes.as_slice()).ok()
+    }
 }

@@ -1,6 +1,6 @@
 //! Routes commands to their handlers, which are in the folders of their subjects.
 //!
-//! `MetaState::dispatch_op` routes each operation to an `apply_*` method. The handlers share these conventions:
+//! `MetaState::dispatch_op` routes each operation to an `apply_*` function. The handlers share these conventions:
 //!
 //! - `at` is the command's timestamp in Unix milliseconds. It only dates things. A timer uses
 //!   `MetaState::uptime_ms`, because the wall clock can jump.
@@ -11,6 +11,7 @@
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Op;
 use crate::core::jobs::rows::JobKind;
+use crate::features::{access, backups, keys, projects, publications, rewind, snapshots, volumes};
 use crate::state::MetaState;
 use schema::refusal::AdminRefusal;
 
@@ -22,18 +23,20 @@ impl MetaState {
     #[expect(clippy::too_many_lines, reason = "a routing table that lists every operation")]
     pub(crate) fn dispatch_op(&mut self, at: u64, op: &Op) -> Response {
         use crate::core::commands::answer::Response::{Admin, Internal, Node};
-        if let Err(refusal) = self.check_catalog(op) {
+        if let Err(refusal) = projects::check_catalog(self, op) {
             return Admin(Err(refusal));
         }
         match op {
-            Op::Catalog(op) => Admin(self.dispatch_catalog(at, op)),
+            Op::Catalog(op) => Admin(projects::dispatch_catalog(self, at, op)),
             Op::ClusterInit { cluster, name } => Admin(self.apply_cluster_init(at, *cluster, name)),
             Op::SettingSet { setting } => Admin(self.apply_setting(at, *setting)),
-            Op::Access(op) => Admin(self.dispatch_access(at, op)),
-            Op::Provision { volume, action } => Admin(self.dispatch_provisioning(at, *volume, action)),
+            Op::Access(op) => Admin(access::dispatch_access(self, at, op)),
+            Op::Provision { volume, action } => {
+                Admin(publications::dispatch_provisioning(self, at, *volume, action))
+            }
             Op::Pools(op) => Admin(self.dispatch_pools(at, op)),
-            Op::Keys(op) => Admin(self.dispatch_keys(at, op)),
-            Op::Records(commit) => Admin(self.apply_commit(at, commit)),
+            Op::Keys(op) => Admin(keys::dispatch_keys(self, at, op)),
+            Op::Records(commit) => Admin(backups::apply_commit(self, at, commit)),
             Op::Audited { op, .. } => self.dispatch_op(at, op),
             Op::AuditAppend(entry) => {
                 self.append_audit(schema::audit::Entry::clone(entry));
@@ -82,16 +85,18 @@ impl MetaState {
             }
 
             Op::VolumeCreate { name, geometry, class, plan } => {
-                Admin(self.apply_volume_create(at, name, *geometry, *class, plan))
+                Admin(volumes::apply_volume_create(self, at, name, *geometry, *class, plan))
             }
             Op::VolumeDelete { volume, force, with_snapshots } => {
-                Admin(self.apply_volume_delete(at, *volume, force.as_ref(), *with_snapshots))
+                Admin(volumes::apply_volume_delete(self, at, *volume, force.as_ref(), *with_snapshots))
             }
-            Op::VolumeRename { volume, from, to } => Admin(self.apply_volume_rename(at, *volume, from, to)),
+            Op::VolumeRename { volume, from, to } => {
+                Admin(volumes::apply_volume_rename(self, at, *volume, from, to))
+            }
             Op::VolumeResize { volume, from, to, plan } => {
-                Admin(self.apply_volume_resize(at, *volume, *from, *to, plan))
+                Admin(volumes::apply_volume_resize(self, at, *volume, *from, *to, plan))
             }
-            Op::VolumeSet { volume, change } => Admin(self.apply_volume_set(at, *volume, *change)),
+            Op::VolumeSet { volume, change } => Admin(volumes::apply_volume_set(self, at, *volume, *change)),
             Op::Migrate { volume, to, force } => {
                 Admin(self.apply_migrate(at, *volume, *to, force.as_deref()))
             }
@@ -99,27 +104,50 @@ impl MetaState {
                 Admin(self.apply_stale_accept(at, *volume, *fingerprint, reason))
             }
             Op::LossAccept { volume, reason, branches } => {
-                Admin(self.apply_loss_accept(at, *volume, reason, branches))
+                Admin(volumes::apply_loss_accept(self, at, *volume, reason, branches))
             }
 
             Op::VolumeTrash { volume, force, with_snapshots, allow_clones } => {
-                Admin(self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *allow_clones))
+                Admin(volumes::apply_volume_trash(
+                    self,
+                    at,
+                    *volume,
+                    force.as_ref(),
+                    *with_snapshots,
+                    *allow_clones,
+                ))
             }
-            Op::VolumeRestore { volume, name } => Admin(self.apply_volume_restore(at, *volume, name)),
+            Op::VolumeRestore { volume, name } => {
+                Admin(volumes::apply_volume_restore(self, at, *volume, name))
+            }
             Op::TrashEvict { volume, trashed, drive } => {
-                Internal(self.apply_trash_evict(at, *volume, *trashed, *drive))
+                Internal(volumes::apply_trash_evict(self, at, *volume, *trashed, *drive))
             }
-            Op::VolumePurge { volume, early } => Admin(self.apply_volume_purge(at, *volume, *early)),
+            Op::VolumePurge { volume, early } => {
+                Admin(volumes::apply_volume_purge(self, at, *volume, *early))
+            }
 
             Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots } => {
-                Admin(self.apply_policy_create(at, name, schedules, *jitter_ms, *retention, *max_snapshots))
+                Admin(snapshots::apply_policy_create(
+                    self,
+                    at,
+                    name,
+                    schedules,
+                    *jitter_ms,
+                    *retention,
+                    *max_snapshots,
+                ))
             }
-            Op::PolicyDelete { policy } => Admin(self.apply_policy_delete(at, *policy)),
-            Op::PolicyAttach { policy, volume } => Admin(self.apply_policy_attach(at, *policy, *volume)),
-            Op::PolicyDetach { policy, volume } => Admin(self.apply_policy_detach(at, *policy, *volume)),
-            Op::QuotaSet { volume, quota } => Admin(self.apply_quota(at, *volume, *quota)),
+            Op::PolicyDelete { policy } => Admin(snapshots::apply_policy_delete(self, at, *policy)),
+            Op::PolicyAttach { policy, volume } => {
+                Admin(snapshots::apply_policy_attach(self, at, *policy, *volume))
+            }
+            Op::PolicyDetach { policy, volume } => {
+                Admin(snapshots::apply_policy_detach(self, at, *policy, *volume))
+            }
+            Op::QuotaSet { volume, quota } => Admin(snapshots::apply_quota(self, at, *volume, *quota)),
             Op::PolicyRun { policy, items, slot_ms } => {
-                Admin(self.apply_policy_run(at, *policy, items, *slot_ms))
+                Admin(snapshots::apply_policy_run(self, at, *policy, items, *slot_ms))
             }
             Op::Attach { .. }
             | Op::Detach { .. }
@@ -133,7 +161,7 @@ impl MetaState {
             Op::Assign { branch, epoch, node } => Internal(self.apply_assign(*branch, *epoch, *node)),
             Op::Place { branch, epoch, items } => Internal(self.apply_place(at, *branch, *epoch, items)),
             Op::Prune { branch, epoch, items } => Internal(self.apply_prune(at, *branch, *epoch, items)),
-            Op::CopiesRaise { branch } => Internal(self.apply_copies_raise(at, *branch)),
+            Op::CopiesRaise { branch } => Internal(volumes::apply_copies_raise(self, at, *branch)),
             Op::Sweep { branch, step } => {
                 Internal(self.next_unswept() == Some((*branch, *step)) && self.apply_sweep(*branch))
             }
@@ -143,16 +171,23 @@ impl MetaState {
                 Admin(self.apply_snapshot_create(at, items, labels, *protect_until_ms))
             }
             Op::SnapshotDelete { branch, generation, name } => {
-                Admin(self.apply_snapshot_delete(at, (*branch, *generation), name, false))
+                Admin(snapshots::apply_snapshot_delete(self, at, (*branch, *generation), name, false))
             }
             Op::SnapshotRename { branch, generation, from, to } => {
-                Admin(self.apply_snapshot_rename(at, (*branch, *generation), from, to))
+                Admin(snapshots::apply_snapshot_rename(self, at, (*branch, *generation), from, to))
             }
-            Op::SnapshotProtect { branch, generation, name, until_ms, force } => Admin(
-                self.apply_snapshot_protect(at, (*branch, *generation), name, *until_ms, force.as_ref()),
-            ),
+            Op::SnapshotProtect { branch, generation, name, until_ms, force } => {
+                Admin(snapshots::apply_snapshot_protect(
+                    self,
+                    at,
+                    (*branch, *generation),
+                    name,
+                    *until_ms,
+                    force.as_ref(),
+                ))
+            }
             Op::SnapshotLabel { branch, generation, name, set, remove } => {
-                Admin(self.apply_snapshot_label((*branch, *generation), name, set, remove))
+                Admin(snapshots::apply_snapshot_label(self, (*branch, *generation), name, set, remove))
             }
 
             Op::Sealed { branch, epoch, generation } => {
@@ -163,44 +198,49 @@ impl MetaState {
             }
             Op::SealAbort { branch, generation } => Internal(self.apply_seal_abort(at, *branch, *generation)),
             Op::ForkPointDrop { branch, generation } => {
-                Internal(self.apply_fork_point_drop(*branch, *generation))
+                Internal(volumes::apply_fork_point_drop(self, *branch, *generation))
             }
 
-            Op::ForkPoint { volume, branch, generation, id, name } => {
-                Admin(self.apply_fork_point(at, *volume, (*branch, *generation), *id, name.as_ref()))
-            }
-            Op::CloneCreate { branch, generation, name, size, class, plan } => {
-                Admin(self.apply_clone_create(at, (*branch, *generation), name, *size, *class, plan))
-            }
+            Op::ForkPoint { volume, branch, generation, id, name } => Admin(volumes::apply_fork_point(
+                self,
+                at,
+                *volume,
+                (*branch, *generation),
+                *id,
+                name.as_ref(),
+            )),
+            Op::CloneCreate { branch, generation, name, size, class, plan } => Admin(
+                volumes::apply_clone_create(self, at, (*branch, *generation), name, *size, *class, plan),
+            ),
             Op::Rollback { volume, current_branch, branch, generation, plan, safety } => {
-                Admin(self.check_safety(*volume, *current_branch, *safety).and_then(|()| {
-                    self.apply_rollback(at, *volume, *current_branch, (*branch, *generation), plan)
+                Admin(volumes::check_safety(self, *volume, *current_branch, *safety).and_then(|()| {
+                    volumes::apply_rollback(self, at, *volume, *current_branch, (*branch, *generation), plan)
                 }))
             }
 
             Op::HistoryRecord { heads, minute_ms } => {
-                Internal(self.apply_history_record(at, heads, *minute_ms))
+                Internal(rewind::apply_history_record(self, at, heads, *minute_ms))
             }
             Op::HistoryExtend { groups, minute_ms } => {
-                Internal(self.apply_history_extend(groups, *minute_ms))
+                Internal(rewind::apply_history_extend(self, groups, *minute_ms))
             }
             Op::HistoryDrop { points, for_drive } => {
-                Internal(self.apply_history_drop(at, points, *for_drive))
+                Internal(rewind::apply_history_drop(self, at, points, *for_drive))
             }
-            Op::Rewind { items } => Admin(self.apply_rewind(at, items)),
+            Op::Rewind { items } => Admin(rewind::apply_rewind(self, at, items)),
             Op::RetentionListsAcked { lists } => Internal(self.apply_lists_acked(lists)),
 
-            Op::Flatten { volume, branch } => Admin(self.apply_flatten(at, *volume, *branch)),
+            Op::Flatten { volume, branch } => Admin(volumes::apply_flatten(self, at, *volume, *branch)),
             Op::Consolidate { branch } => Internal(self.apply_consolidate(at, *branch)),
             Op::JobCancel { job } => Admin(self.apply_job_cancel(at, *job)),
             Op::DetachParent { branch, epoch, job } => {
-                Node(self.apply_detach_parent(at, *branch, *epoch, *job))
+                Node(volumes::apply_detach_parent(self, at, *branch, *epoch, *job))
             }
             Op::VolumeShrink { volume, branch, from, to, discard } => {
-                Admin(self.apply_volume_shrink(at, *volume, *branch, (*from, *to), *discard))
+                Admin(volumes::apply_volume_shrink(self, at, *volume, *branch, (*from, *to), *discard))
             }
             Op::Shrunk { branch, epoch, job, written } => {
-                Node(self.apply_shrunk(at, *branch, *epoch, *job, *written))
+                Node(volumes::apply_shrunk(self, at, *branch, *epoch, *job, *written))
             }
             Op::Balance => {
                 let job = self.start_move(at, "all drives".to_owned(), JobKind::Balance);

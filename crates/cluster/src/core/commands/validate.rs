@@ -18,6 +18,19 @@ pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
         .map_err(|fault| AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
 }
 
+/// Checks the form of a volume's name, which is `VOLUME` or `PROJECT/VOLUME`.
+pub(crate) fn check_volume_name(name: &str) -> Result<(), AdminRefusal> {
+    let Some((project, volume)) = name.split_once('/') else {
+        return check_name(name);
+    };
+    let fault = match check_name(project).and_then(|()| check_name(volume)) {
+        _ if name.len() > NAME_MAX => NameError::TooLong,
+        Err(AdminRefusal::BadName { fault, .. }) => fault,
+        result => return result,
+    };
+    Err(AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
+}
+
 /// Returns the valid volume size that is closest to `size`, in bytes.
 pub fn nearest_size(size: u64) -> u64 {
     let rest = size % VOLUME_SIZE_STEP;

@@ -8,6 +8,9 @@
 //! - A branch has at most one running job.
 //! - The branch of a running flatten or consolidation has a parent link, and a volume points at it.
 
+pub(crate) mod calls;
+mod orders;
+mod procedures;
 pub(crate) mod progress;
 pub(crate) mod resyncs;
 pub mod rows;

@@ -4,7 +4,7 @@
 //! have stalled, so that the planner can try other drives or another session.
 
 use crate::core::jobs::rows::JobKind;
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use proto::{BranchId, JobId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -114,7 +114,7 @@ impl ResyncWatchdog {
 /// The interval between samples of a job's progress.
 const SAMPLE_INTERVAL: Span = Span::secs(2);
 
-impl Service {
+impl Core {
     /// Samples the progress of all running jobs from the latest heartbeats.
     pub(crate) fn observe_jobs(&mut self, state: &MetaState) {
         if self.now < self.progress.next {

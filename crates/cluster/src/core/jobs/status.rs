@@ -1,14 +1,14 @@
 //! The views of jobs.
 
 use crate::core::jobs::rows::{Job, JobKind, JobState};
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use proto::control::JobBlocker;
 use proto::{BranchId, JobId};
 use schema::procedure::Procedure;
 use schema::v1;
 
-impl Service {
+impl Core {
     pub(crate) fn job_views(&self, state: &MetaState) -> Vec<v1::Job> {
         let tasks = state.backups().values().map(schema::backups::Task::job);
         let mut jobs =

@@ -4,12 +4,12 @@
 //! leader only ensures that the branch has a session for as long as a heartbeat asks for one. See
 //! `docs/internals/consistency.md#corruption-and-repair`.
 
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use proto::control::{BadBlockCount, DriveStatus};
 use proto::{BranchId, DriveId};
 
-impl Service {
+impl Core {
     /// Queues for planning the branches that a heartbeat reports as having bad blocks and no session.
     pub(crate) fn note_corruption(&mut self, drives: &[DriveStatus]) {
         let wanted = drives.iter().flat_map(|d| &d.bad_blocks).filter(|d| d.needs_session).map(|d| d.branch);

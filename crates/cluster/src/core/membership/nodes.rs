@@ -9,6 +9,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::Op;
 use crate::core::commands::dispatch::Decision;
 use crate::core::commands::validate::check_name;
+use crate::core::hooks::Fact;
 use crate::core::jobs::rows::{JobKind, JobState};
 use crate::core::membership::rows::{Drive, Node};
 use crate::core::membership::settings::Setting;
@@ -246,7 +247,7 @@ impl MetaState {
             self.set_assigned(branch, None);
         }
         self.nodes.remove(&id);
-        self.revoke_node(id);
+        self.announce(Fact::NodeRemoved(id));
         self.note_mass_failure_end(was_mass_failure);
         self.index.node_names.remove(&name);
         self.mark_dirty(Key::Node(id));

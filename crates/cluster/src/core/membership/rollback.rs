@@ -5,9 +5,8 @@
 //! that would erase data or issue those numbers again. See `docs/internals/consistency.md#metadata-rollback`.
 
 use crate::core::branches::chunks::Cursor;
-use crate::core::calls::admin::AdminRequest;
-use crate::core::calls::closing::Arrival;
-use crate::service::{Service, ServiceEffect};
+use crate::core::leader::Core;
+use crate::service::ServiceEffect;
 use crate::state::MetaState;
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::inventory::BranchInventory;
@@ -20,20 +19,6 @@ const HOLD_MINUTES: u64 = 10;
 const RETRY_INTERVAL: Span = Span::secs(2);
 /// For how long beyond `node_dead` work waits for a drive that neither reports nor is marked down.
 const REPORT_GRACE: Span = Span::secs(5);
-
-/// Returns whether the request allocates branch IDs, replica IDs or generations.
-fn issues_numbers(request: &AdminRequest) -> bool {
-    matches!(
-        request,
-        AdminRequest::VolumeCreate { .. }
-            | AdminRequest::VolumeClone { .. }
-            | AdminRequest::VolumeRollback { .. }
-            | AdminRequest::VolumeRewind { .. }
-            | AdminRequest::VolumeResize { .. }
-            | AdminRequest::VolumeGrow { .. }
-            | AdminRequest::SnapshotCreate { .. }
-    )
-}
 
 /// Returns the branch whose session sent the request.
 pub(crate) fn session_branch(request: &MetaRequest) -> Option<BranchId> {
@@ -70,14 +55,12 @@ pub(crate) struct RollbackCheck {
     /// The drives for which an update was dropped.
     missed_updates: BTreeSet<DriveId>,
     are_timers_released: bool,
-    /// The requests that wait because they [issue numbers](issues_numbers).
-    held: Vec<Arrival>,
     evidence: Option<String>,
 }
 
 impl RollbackCheck {
     /// Returns the check of the state that was `loaded` from the disk. A new or restored cluster starts without one.
-    fn new(loaded: &MetaState) -> RollbackCheck {
+    pub(crate) fn new(loaded: &MetaState) -> RollbackCheck {
         RollbackCheck { is_needed: loaded.header().cluster.is_some(), ..RollbackCheck::default() }
     }
 
@@ -99,9 +82,9 @@ impl RollbackCheck {
         self.led_from = None;
     }
 
-    /// Returns whether timers or administrative requests are waiting.
+    /// Returns whether the leader's schedules and expiries are waiting.
     pub(crate) fn is_holding(&self) -> bool {
-        !self.are_timers_released || !self.held.is_empty()
+        !self.are_timers_released
     }
 
     fn expect_reports_from(&mut self, now: Time, state: &MetaState) {
@@ -146,8 +129,8 @@ impl RollbackCheck {
             && !state.drives()[&drive].mounts.is_empty()
     }
 
-    /// Returns whether requests that [issue numbers](issues_numbers) must wait.
-    fn expects_reports(&self, now: Time, state: &MetaState) -> bool {
+    /// Returns whether calls that allocate branch IDs, replica IDs or generations must wait.
+    pub(crate) fn expects_reports(&self, now: Time, state: &MetaState) -> bool {
         self.may_hold(now) && state.drives().keys().any(|drive| self.is_expected(now, state, *drive))
     }
 
@@ -319,14 +302,7 @@ fn is_unknown_list(
             || !state.pending_lists().contains_key(&(drive, stored.branch)))
 }
 
-impl Service {
-    /// Returns the service of a process that has `loaded` its state from a disk, which may have been rolled back.
-    pub fn restarted(loaded: &MetaState) -> Service {
-        let mut service = Service::new();
-        service.rollback = RollbackCheck::new(loaded);
-        service
-    }
-
+impl Core {
     /// Describes the change that a drive has and the metadata lacks, if one was found. The service then never leads
     /// again. The I/O layer must store this, because a restart could hide the evidence.
     pub fn rollback_evidence(&self) -> Option<&str> {
@@ -352,7 +328,7 @@ impl Service {
         match (self.rollback.examine(self.now, state, request), watcher) {
             (Err(evidence), _) => {
                 self.rollback.evidence = Some(evidence);
-                self.step_down(state);
+                self.step_down();
             }
             // This makes the dropped updates due at once.
             (Ok(true), Some(process)) => self.watch.open(from, process),
@@ -364,22 +340,6 @@ impl Service {
             return (!is_recovering).then_some(MetaResponse::Ok);
         }
         self.rollback.holds_request(self.now, state, request).then_some(MetaResponse::Unavailable)
-    }
-
-    /// Handles an administrative request, or queues it if it could hide the evidence of a rollback.
-    pub(crate) fn handle_or_hold(&mut self, state: &MetaState, arrival: Arrival) {
-        if self.leader && issues_numbers(&arrival.request) && self.rollback.expects_reports(self.now, state) {
-            self.rollback.held.push(arrival);
-        } else {
-            self.admin_request(state, arrival);
-        }
-    }
-
-    /// Examines the held requests again. After the loss of leadership, this redirects them.
-    pub(crate) fn maintain_held(&mut self, state: &MetaState) {
-        for arrival in std::mem::take(&mut self.rollback.held) {
-            self.handle_or_hold(state, Arrival { at: self.now, ..arrival });
-        }
     }
 
     pub(crate) fn drop_held_updates(&mut self, state: &MetaState) {

@@ -4,8 +4,8 @@
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
+use crate::core::leader::Core;
 use crate::core::placement::planner::MixedVersions;
-use crate::service::Service;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::Span;
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// Mixed versions cause a warning after this long, which is enough for a rolling upgrade of most clusters.
 const MIXED_WARN_AFTER: Span = Span::secs(3600);
 
-impl Service {
+impl Core {
     /// Describes all daemons, and proposes to raise the level if they are up and support a higher one.
     pub(crate) fn survey_versions(
         &mut self,
@@ -88,7 +88,7 @@ mod tests {
     fn propose_at(level: FeatureLevel) -> Option<ServiceEffect> {
         let op = Op::SettingSet { setting: Setting::RebuildPace(Default::default()) };
         let mut state = MetaState::new();
-        let mut service = Service::new();
+        let mut service = crate::Service::new();
         let init = Op::ClusterInit { cluster: proto::ClusterId(1), name: "c".into() };
         for (index, op) in (1..).zip([init, Op::LevelRaise { to: level }]) {
             state.apply(
@@ -103,10 +103,10 @@ mod tests {
             );
         }
         service.handle(proto::Time::ZERO, 0, &state, ServiceEvent::Wake);
-        service.propose_for_admin(Token(1), None, op.clone());
+        service.core.propose_for_admin(Token(1), None, op.clone());
         let effect = service.poll();
         let proposed = matches!(effect, Some(ServiceEffect::Propose { .. }));
-        assert_eq!(service.propose_internal(ProposalKey::Level, op), proposed);
+        assert_eq!(service.core.propose_internal(ProposalKey::Level, op), proposed);
         effect
     }
 

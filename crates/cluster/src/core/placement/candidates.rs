@@ -2,14 +2,14 @@
 
 use crate::core::branches::rows::Class;
 use crate::core::commands::command::Plan;
+use crate::core::leader::Core;
 use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::pools::speed::Destination;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::{DriveId, NodeId};
 use schema::refusal::AdminRefusal;
 
-impl Service {
+impl Core {
     /// Returns the drives that can accept `replicas` new replicas now.
     pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
         self.drives_with_space(state, replicas, false)
@@ -21,7 +21,7 @@ impl Service {
         self.drives_with_space_or(state, replicas, down, |_| false)
     }
 
-    /// Like [`Service::drives_with_space`], but includes the drives above `full_percent` that `can_free` space.
+    /// Like [`Core::drives_with_space`], but includes the drives above `full_percent` that `can_free` space.
     pub(crate) fn drives_with_space_or(
         &self,
         state: &MetaState,

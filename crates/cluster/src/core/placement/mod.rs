@@ -7,5 +7,6 @@ mod planned;
 pub mod planner;
 pub mod pools;
 pub(crate) mod reservations;
+pub(crate) mod sizes;
 #[cfg(test)]
 mod tests;

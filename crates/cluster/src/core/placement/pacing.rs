@@ -7,8 +7,8 @@
 //!
 //! Heartbeats drive everything here, and nothing is sent while all chunks are healthy. No safety rule depends on it.
 
+use crate::core::leader::Core;
 use crate::core::membership::settings::RebuildPace;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::control::WatchUpdate;
 use proto::control::rebuild::RebuildSchedule;
@@ -88,7 +88,7 @@ impl Pacing {
     }
 }
 
-impl Service {
+impl Core {
     /// Returns the share of the time in which resyncs copy.
     pub(crate) fn rebuild_share_percent(&self, state: &MetaState) -> u8 {
         self.pacing.share_percent(state.settings().rebuild_pace)

@@ -11,15 +11,12 @@
 //! - When a reservation is granted, it fits on each drive beside the reported usage and all other reservations.
 //! - A refused holder has no space reserved, so of two jobs that no longer fit together, one can continue.
 
-use crate::core::calls::admin::AdminRequest;
 use crate::core::calls::ids::Token;
-use crate::core::calls::lookup::find_volume;
 use crate::core::commands::total;
 use crate::core::jobs::rows::JobKind;
+use crate::core::leader::Core;
 use crate::core::placement::pools::Placement;
-use crate::features::hosts::pools::share;
-use crate::features::projects::{CatalogRequest, Property};
-use crate::service::Service;
+use crate::core::placement::sizes::share;
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure};
 use proto::control::{MetaRefusal, MetaResponse};
@@ -83,7 +80,7 @@ fn chunk_counts(state: &MetaState, volume: VolumeId) -> (u64, u64) {
     chunks.map_or((0, 0), |chunks| (chunks.unhealthy().into(), chunks.count().into()))
 }
 
-impl Service {
+impl Core {
     /// Returns the bytes between the drive's usage and its ceiling.
     pub(crate) fn below_ceiling(&self, state: &MetaState, drive: DriveId) -> u64 {
         let (capacity, used) = self.space(state, drive);
@@ -256,25 +253,16 @@ impl Service {
         refusal.map_or(Ok(()), Err)
     }
 
-    /// Reserves the space of the new replicas, if the request raises the copies of a volume.
+    /// Reserves the space of the new replicas, if the live volume has fewer than `copies` now.
     pub(crate) fn reserve_for_copies(
         &mut self,
         state: &MetaState,
         token: Token,
-        request: &AdminRequest,
+        volume: VolumeId,
+        copies: u64,
     ) -> Result<(), AdminRefusal> {
-        let (name, copies) = match request {
-            AdminRequest::VolumeSet { name, change } => (name, change.copies.map(u64::from)),
-            AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }) => {
-                let property =
-                    config.properties.get(&Property::Copies).and_then(|value| value.as_ref()?.number());
-                (name, change.copies.map(u64::from).or(property))
-            }
-            _ => return Ok(()),
-        };
-        let volume = find_volume(state, name)?;
         let branch = state.volumes()[&volume].branch;
-        let added = copies.unwrap_or(0).saturating_sub(state.branches()[&branch].class.copies.into());
+        let added = copies.saturating_sub(state.branches()[&branch].class.copies.into());
         if added == 0 {
             return Ok(());
         }

@@ -8,6 +8,7 @@ use crate::core::branches::chunks::Chunks;
 use crate::core::branches::rows::{Branch, Class, Phase, Volume};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::dispatch::Decision;
+use crate::core::commands::validate::check_volume_name;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
@@ -50,7 +51,7 @@ impl MetaState {
     }
 
     fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> Decision {
-        self.check_volume_name(&label.name)?;
+        check_volume_name(&label.name)?;
         let branch = adoption.new[0].0;
         let recorded = adoption.new[0].1.label.clone();
         let volume = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume).unwrap_or_else(|| {

@@ -6,6 +6,7 @@
 //! reported first, and the other volume gets its branch ID as a suffix.
 
 use crate::core::branches::rows::{Trashed, Volume};
+use crate::core::commands::validate::check_volume_name;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
@@ -42,7 +43,7 @@ impl MetaState {
         let Some(volume) = self.any_volume(id).filter(|volume| volume.branch == branch).cloned() else {
             return;
         };
-        if self.is_newer_than_label(recorded.as_of, id) && self.check_volume_name(&recorded.name).is_ok() {
+        if self.is_newer_than_label(recorded.as_of, id) && check_volume_name(&recorded.name).is_ok() {
             self.place_volume(at, id, volume, recorded);
         }
         self.correct_label(branch, recorded);

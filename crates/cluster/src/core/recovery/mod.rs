@@ -13,9 +13,11 @@
 //! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
 
 mod adopt;
+pub(super) mod calls;
 pub mod damage;
 mod inventory;
 mod labels;
+mod loss;
 mod reconstruct;
 pub(crate) mod requests;
 mod restore;
@@ -26,8 +28,7 @@ pub(crate) mod tests;
 pub(crate) mod verify;
 mod view;
 
-pub use reconstruct::Blocker;
-pub use reconstruct::CONFIG_NUMBER_GAP;
+pub use reconstruct::{Blocker, CONFIG_NUMBER_GAP};
 
 use crate::core::tables::Key;
 use crate::state::MetaState;

@@ -3,7 +3,7 @@
 //!
 //! The inventories themselves are processed by the state machine; see `core/recovery/`.
 
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use proto::control::WatchUpdate;
 use proto::{DriveId, NodeId, Span, Time};
@@ -28,7 +28,7 @@ impl InventoryRequests {
     }
 }
 
-impl Service {
+impl Core {
     pub(crate) fn request_inventories(&mut self, state: &MetaState) {
         self.inventory.next = Time::NEVER;
         // Fast path: the metadata was never restored, or all drives have reported.

@@ -1,13 +1,13 @@
 //! The views of orphaned replicas, and of the faults of frozen volumes.
 
+use crate::core::leader::Core;
 use crate::core::membership::rows::Drive;
 use crate::core::recovery::Blocker;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::{BranchId, DriveId, NodeId};
 use schema::v1;
 
-impl Service {
+impl Core {
     /// Lists the drives that have garbage or unknown replicas.
     pub(crate) fn orphan_views(&self, state: &MetaState) -> Vec<v1::Orphans> {
         // After a restore, a drive's inventory is more accurate than the count from its last mount.

@@ -5,9 +5,8 @@
 //! polls, and the session's node, and commits the result so that a mismatch stays a health error.
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::Op;
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::control::{DriveStatus, WatchUpdate};
@@ -44,7 +43,7 @@ impl Verifications {
     }
 }
 
-impl Service {
+impl Core {
     /// Starts the verification `request`, or returns its state. Without a session, asks the planner for one
     /// and returns no state, so that the client asks again.
     pub(crate) fn verify(
@@ -53,7 +52,7 @@ impl Service {
         branch: BranchId,
         request: RequestId,
         repair: bool,
-    ) -> Result<AdminResponse, AdminRefusal> {
+    ) -> Result<v1::Verification, AdminRefusal> {
         self.verifications.expire(self.now);
         let row = &state.branches()[&branch];
         let report = self.verifications.reports.get(&request);
@@ -68,7 +67,7 @@ impl Service {
             }
             (_, None) => self.planner.want_session(branch, self.now),
         }
-        Ok(AdminResponse::Verification(status.map(|status| describe(state, status)).unwrap_or_default()))
+        Ok(status.map(|status| describe(state, status)).unwrap_or_default())
     }
 
     /// Handles a node's report of a verification.

@@ -3,6 +3,7 @@
 //! Sessions do not suffice for it: the reader of a snapshot has none, and an idle guest has none after its blockd has
 //! restarted. Each node therefore reports its clients. See `docs/decisions/0064-in-use.md`.
 
+use crate::core::hooks::Fact;
 use crate::core::tables::Key;
 use crate::state::MetaState;
 use proto::control::clients::{ClientReport, OpenView};
@@ -31,7 +32,7 @@ impl MetaState {
                 let node_name = self.node_name(node);
                 return Err(AdminRefusal::InUse { name, node, node_name, epoch: branch.epoch });
             }
-            self.check_unpublished(volume)?;
+            self.check_unused_by_features(volume)?;
         }
         let Some((node, view)) = self.client_of(volume, part) else { return Ok(()) };
         let node = self.node_name(node);
@@ -103,9 +104,8 @@ impl MetaState {
             // A backup may have been all that kept a retired volume out of the trash.
             if let OpenView::Snapshot(branch, generation) = *view
                 && let Some(volume) = self.snapshots.get(&(branch, generation)).map(|row| row.volume)
-                && !self.is_paused()
             {
-                self.finish_retirement(at, volume);
+                self.announce(Fact::ReaderLeft { at, volume });
             }
         }
         true

@@ -39,7 +39,7 @@ impl MetaState {
         force: Option<&str>,
     ) -> Result<AdminResponse, AdminRefusal> {
         let volume = self.live_volume(id)?;
-        self.check_unpublished(id)?;
+        self.check_unused_by_features(id)?;
         self.check_not_held(id)?;
         let name = volume.name.clone();
         let branch = volume.branch;

@@ -2,6 +2,7 @@
 //!
 //! `session.rs` has the rules on which consistency depends.
 
+mod held;
 mod holds;
 pub mod in_use;
 mod limits;

@@ -4,16 +4,16 @@ use crate::core::branches::rows::Phase;
 use crate::core::calls::ids::Token;
 use crate::core::calls::lookup::nodes_and_zones;
 use crate::core::commands::command::{Op, Replacement};
+use crate::core::leader::{Core, Notice};
 use crate::core::membership::liveness::LastHeartbeat;
 use crate::core::membership::rollback::session_branch;
 use crate::core::placement::planner::relocate::placer_in;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef, VolumeSummary};
 use proto::keys::DataKeyId;
 use proto::{BranchId, DriveId, NodeId, VolumeId};
 
-impl Service {
+impl Core {
     pub(crate) fn node_request(
         &mut self,
         state: &MetaState,
@@ -148,11 +148,15 @@ impl Service {
             | MetaRequest::Flattened { .. }
             | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
             MetaRequest::NeedSpace { branch, epoch, drives } => {
-                let response = self.need_space(state, branch, epoch, &drives);
-                self.respond_to_node(token, response);
+                self.notices.push_back(Notice::NeedSpace { token, branch, epoch, drives });
             }
             MetaRequest::IdleReport { branch, epoch, minute_ms, point, is_unchanged } => {
-                self.recorder.answered(self.now, minute_ms, (branch, point), is_unchanged.then_some(epoch));
+                let unchanged_in = is_unchanged.then_some(epoch);
+                self.notices.push_back(Notice::IdleReport {
+                    minute_ms,
+                    point: (branch, point),
+                    unchanged_in,
+                });
                 self.respond_to_node(token, MetaResponse::Ok);
             }
             MetaRequest::ReserveSpace { branch, job, bytes } => {
@@ -192,7 +196,9 @@ impl Service {
                 self.verification_reported(state, node, request, status);
                 self.respond_to_node(token, MetaResponse::Ok);
             }
-            MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
+            MetaRequest::Measured { node, measured } => {
+                self.notices.push_back(Notice::Measured { token, from, node, measured });
+            }
             // Only the I/O layer can unwrap keys, and it does not pass this request on.
             MetaRequest::Unlock { .. } => self.respond_to_node(token, MetaResponse::Unavailable),
             MetaRequest::Volumes { name } => {

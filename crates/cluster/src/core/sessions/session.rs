@@ -9,12 +9,11 @@
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::branches::rows::{Phase, Session};
+use crate::core::branches::verbs::{NO_NODE, uncreated};
 use crate::core::commands::answer::Response;
 use crate::core::commands::command::{Op, Replacement};
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
-use crate::features::volumes::commands::uncreated;
-use crate::features::volumes::shrink::NO_NODE;
 use crate::state::MetaState;
 use proto::bugs::Bug;
 use proto::control::{

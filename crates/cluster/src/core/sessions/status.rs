@@ -1,13 +1,13 @@
 //! The state of sessions, as their nodes' heartbeats report it.
 
 use crate::core::branches::rows::Branch;
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use proto::BranchId;
 use proto::control::{RemoteSession, SessionKind, SessionState, SessionStatus};
 use schema::v1;
 
-impl Service {
+impl Core {
     /// Returns the last reported status of the branch's current session.
     pub(crate) fn session_status(&self, branch: BranchId, row: &Branch) -> Option<&SessionStatus> {
         let session = row.session?;

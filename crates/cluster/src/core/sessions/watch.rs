@@ -10,10 +10,10 @@
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
+use crate::core::leader::Core;
 use crate::core::membership::rows::Node;
 use crate::core::sessions::limits::SentLimits;
 use crate::core::tables::changelog::Change;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::access::AccessList;
 use proto::control::{NodeSummary, WatchUpdate};
@@ -185,7 +185,7 @@ struct ChangeSet {
     jobs: BTreeSet<BranchId>,
 }
 
-impl Service {
+impl Core {
     pub(crate) fn maintain_watch(&mut self, state: &MetaState) {
         if self.watch.seen < state.applied() {
             self.send_access(state);

@@ -1,9 +1,9 @@
 //! The inputs of every decision about backups, and the checks that several calls share.
 
-use crate::core::calls::scope::Scope;
-use crate::features::backups::calls::Inputs;
+use crate::core::calls::call::{Call, Result};
+use crate::core::leader::Core;
 use crate::features::volumes::status::volume_line;
-use crate::service::Service;
+use crate::features::{rewind, volumes};
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
@@ -15,17 +15,15 @@ use schema::v1;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-pub type Result<T> = std::result::Result<T, AdminRefusal>;
-
-pub struct Context<'a> {
-    pub service: &'a Service,
+/// Read-only access to the state, the clock and the caller, for the duration of one decision.
+pub struct BackupContext<'a> {
+    pub core: &'a Core,
     pub state: &'a MetaState,
     pub records: &'a Records,
     /// The cluster's clock in Unix milliseconds.
     pub now_ms: u64,
-    pub inputs: Inputs,
-    /// `None` if the caller may do everything.
-    scope: Option<Scope<'a>>,
+    /// `None` for the leader's own decisions, which are not restricted.
+    call: Option<&'a Call>,
     /// The volume that continues each lineage, by its hash.
     owners: OnceCell<BTreeMap<String, VolumeId>>,
 }
@@ -45,36 +43,42 @@ pub fn check_name(name: &str) -> Result<()> {
     }
 }
 
-impl<'a> Context<'a> {
-    pub fn new(
-        service: &'a Service,
-        state: &'a MetaState,
-        scope: Option<Scope<'a>>,
-        inputs: Inputs,
-    ) -> Context<'a> {
-        Context {
-            service,
+impl<'a> BackupContext<'a> {
+    /// Returns a context in which an unreadable record appears to be absent.
+    pub fn new(core: &'a Core, state: &'a MetaState, call: Option<&'a Call>) -> Self {
+        BackupContext {
+            core,
             state,
             records: state.backups(),
-            now_ms: service.stamp_ms(),
-            inputs,
-            scope,
+            now_ms: core.stamp_ms(),
+            call,
             owners: OnceCell::new(),
         }
     }
 
+    /// Returns the context of a call. Fails while any record is unreadable, because the decision may depend on it.
+    pub fn checked(core: &'a Core, state: &'a MetaState, call: &'a Call) -> Result<Self> {
+        state.backups().check_readable()?;
+        Ok(BackupContext::new(core, state, Some(call)))
+    }
+
+    /// See [`Call::require`].
     pub fn require(&self, privilege: Privilege) -> Result<()> {
-        self.scope.as_ref().map_or(Ok(()), |scope| scope.require(privilege))
+        self.call.map_or(Ok(()), |call| call.require(privilege))
     }
 
     /// Returns whether the caller is confined to a project.
     pub fn is_confined(&self) -> bool {
-        self.scope.as_ref().is_some_and(Scope::is_confined)
+        self.call.and_then(Call::project).is_some()
+    }
+
+    pub fn is_provisioner(&self) -> bool {
+        self.call.is_some_and(Call::is_provisioner)
     }
 
     /// Returns whether the caller may know of the volume with this name.
     pub fn contains(&self, name: &str) -> bool {
-        self.scope.as_ref().is_none_or(|scope| scope.contains(name))
+        self.call.is_none_or(|call| call.contains(name))
     }
 
     /// Returns the current name of a backup's volume, if this cluster has that volume, perhaps in the trash. The name in
@@ -108,7 +112,7 @@ impl<'a> Context<'a> {
             .copied()
             .or(self.origin(backup).and(Some(VolumeId(backup.volume_id))))?;
         let name = &self.state.volumes().get(&id)?.name;
-        self.scope.as_ref().is_none_or(|scope| !scope.is_confined() || scope.contains(name)).then_some(name)
+        self.contains(name).then_some(name)
     }
 
     /// Describes a backup under the current name of its volume.
@@ -126,8 +130,10 @@ impl<'a> Context<'a> {
     /// Returns whether the caller may know of a backup. For a project's member, its volume must have been in the project
     /// then, and must be there now.
     pub fn sees(&self, backup: &CatalogEntry) -> bool {
-        let Some(scope) = self.scope.as_ref().filter(|scope| scope.is_confined()) else { return true };
-        scope.contains(&backup.volume) && self.origin(backup).is_some_and(|name| scope.contains(name))
+        if !self.is_confined() {
+            return true;
+        }
+        self.contains(&backup.volume) && self.origin(backup).is_some_and(|name| self.contains(name))
     }
 
     /// Returns the name of a repository that exists. Without a `name`, the cluster must have only one.
@@ -160,7 +166,8 @@ impl<'a> Context<'a> {
     }
 
     pub fn volume(&self, id: VolumeId) -> v1::VolumeSummary {
-        v1::VolumeSummary { used: self.inputs.used.get(&id).copied(), ..volume_line(self.state, id) }
+        let used = self.call.and_then(|call| call.inputs.used.get(&id).copied());
+        v1::VolumeSummary { used, ..volume_line(self.state, id) }
     }
 
     /// Returns the volumes outside the trash, by name.
@@ -178,7 +185,8 @@ impl<'a> Context<'a> {
         let mut groups: Vec<Vec<String>> = Vec::new();
         let mut positions = BTreeMap::new();
         for name in volumes {
-            let group = self.state.volume_named(name).and_then(|(id, _)| self.state.rewind_group(id));
+            let group =
+                self.state.volume_named(name).and_then(|(id, _)| rewind::rewind_group(self.state, id));
             let position = *positions.entry(group.ok_or(name)).or_insert(groups.len());
             match groups.get_mut(position) {
                 Some(members) => members.push(name.clone()),
@@ -194,6 +202,6 @@ impl<'a> Context<'a> {
 
     /// Refuses a volume that must not lose its local data. A deletion has exactly the same conditions.
     pub fn check_unneeded(&self, volume: VolumeId) -> Result<()> {
-        self.state.check_delete(self.now_ms, volume, None, true, false).map(drop)
+        volumes::check_delete(self.state, self.now_ms, volume, None, true, false).map(drop)
     }
 }

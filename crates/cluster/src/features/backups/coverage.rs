@@ -1,6 +1,7 @@
 //! Which volumes their backups protect, and which deleted volumes can be restored.
 
-use super::context::{Context, Result};
+use super::context::BackupContext;
+use crate::core::calls::call::Result;
 use schema::backups::{Catalog, CatalogEntry, METADATA_PREFIX, Policy};
 use schema::v1::{self, CoverageState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ fn keep_newer<'a>(newest: &mut Found<'a>, other: Found<'a>) {
     }
 }
 
-fn row(cx: &Context, volume: &str, state: CoverageState, newest: Option<Found>) -> v1::VolumeCoverage {
+fn row(cx: &BackupContext, volume: &str, state: CoverageState, newest: Option<Found>) -> v1::VolumeCoverage {
     v1::VolumeCoverage {
         volume: volume.into(),
         state: state.into(),
@@ -27,7 +28,7 @@ fn row(cx: &Context, volume: &str, state: CoverageState, newest: Option<Found>) 
     }
 }
 
-pub fn show_coverage(cx: &Context, _: v1::ListRequest) -> Result<v1::Coverage> {
+pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Coverage> {
     let mut owned = BTreeMap::new();
     let mut absent = BTreeMap::new();
     for catalog in

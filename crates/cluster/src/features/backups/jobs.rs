@@ -1,11 +1,14 @@
 //! The calls that start and cancel backups, restores, drills and the upkeep of repositories.
 
-use super::context::{Context, Result, check_name, invalid};
-use super::plan::Plan;
-use crate::core::calls::admin::SnapshotName;
+use super::Leader;
+use super::context::{BackupContext, check_name, invalid};
+use super::plan::{Plan, find_receipt};
+use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::calls::scope::changes_readers;
 use crate::features::backups::records::RecordRefusal;
+use crate::features::projects;
+use crate::registry::Context;
 use errors::{ErrorCode, Failure, exit};
 use proto::names::project_of;
 use proto::{JobId, VolumeId};
@@ -14,16 +17,16 @@ use schema::backups::{
     BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work,
 };
 use schema::properties::{Owner, Property};
-use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::refusal::AdminRefusal;
 use schema::roles::privileges::{CANCEL_CLUSTER_JOB, COPY_OUT, DIRECT_BACKUPS};
-use schema::v1::{self, EventKind};
-use std::collections::BTreeSet;
+use schema::v1::{self, EventKind, SnapshotName};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most backups and restores that the operators of one project can have queued or running.
 const PENDING_MAX: usize = 256;
 
 /// Starts the backups or the restore of a caller, unless an operator would fill the queue with them.
-fn start<'a>(cx: &'a Context, works: Vec<Work>) -> Result<Plan<'a>> {
+fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
     fn project(work: &Work) -> Option<&str> {
         let volume = match work {
             Work::Backup(BackupWork { volumes, policy: None, .. }) => volumes.first()?,
@@ -43,7 +46,7 @@ fn start<'a>(cx: &'a Context, works: Vec<Work>) -> Result<Plan<'a>> {
     Ok(Plan::new(cx).start(works))
 }
 
-pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Result<Plan<'a>> {
+pub fn start_backup<'a>(cx: &'a BackupContext, request: v1::StartBackupRequest) -> Result<Plan<'a>> {
     let v1::StartBackupRequest { full, metadata, take_over, bwlimit, .. } = request;
     if metadata || take_over || bwlimit.is_some() {
         cx.require(DIRECT_BACKUPS)?;
@@ -91,7 +94,7 @@ pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Res
 }
 
 /// Returns the newest backup with this name among those that the caller sees.
-fn find_backup<'a>(cx: &'a Context, repository: &str, name: &str) -> Result<&'a CatalogEntry> {
+fn find_backup<'a>(cx: &'a BackupContext, repository: &str, name: &str) -> Result<&'a CatalogEntry> {
     let all = || cx.catalogs(repository).flat_map(|catalog| &catalog.backups);
     let missing =
         Failure::new(ErrorCode::BACKUP_NOT_FOUND, format!("repository {repository} lists no backup {name}"));
@@ -115,7 +118,7 @@ fn find_backup<'a>(cx: &'a Context, repository: &str, name: &str) -> Result<&'a 
     Ok(found)
 }
 
-pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
+pub fn start_restore<'a>(cx: &'a BackupContext, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
     let v1::StartRestoreRequest {
         repository,
         mut backup,
@@ -141,7 +144,8 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
         backup = found.id.clone();
         // The backup may be from before an administrator lowered the volume's limits or changed its class.
         if project_of(&volume).is_some() {
-            let class = cx.origin(found).and_then(|_| cx.state.class_of(VolumeId(found.volume_id)));
+            let class =
+                cx.origin(found).and_then(|_| projects::class_of(cx.state, VolumeId(found.volume_id)));
             properties.insert(Property::Class.key().into(), class.unwrap_or("inherit").into());
             let limits = Property::of(Owner::Volume).filter(|property| property.is_limit());
             properties.extend(limits.map(|limit| (limit.key().into(), "inherit".into())));
@@ -156,14 +160,14 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
             .fix("restore under another name, and then rename the volumes")
             .into());
     }
-    cx.state.check_new_name(&volume)?;
+    projects::check_new_name(cx.state, &volume)?;
     if replaces.as_ref().is_some_and(|old| changes_readers(old, &volume)) {
         cx.require(COPY_OUT)?;
     }
     let replaces = replaces.map(|old| find_volume(cx.state, &old)).transpose()?.map(|id| id.0);
     // Creating the volume checks the quotas too, but a dry run never gets there.
     if let Some(size) = size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)) {
-        cx.state.check_new_size(&volume, size)?;
+        projects::check_new_size(cx.state, &volume, size)?;
     }
     start(
         cx,
@@ -171,7 +175,7 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
     )
 }
 
-pub fn start_drill<'a>(cx: &'a Context, request: v1::StartDrillRequest) -> Result<Plan<'a>> {
+pub fn start_drill<'a>(cx: &'a BackupContext, request: v1::StartDrillRequest) -> Result<Plan<'a>> {
     let v1::StartDrillRequest { repository, backup, command, timeout_ms, bwlimit, .. } = request;
     command.as_deref().map(check_name).transpose()?;
     let repository = cx.repository(repository.as_deref())?;
@@ -179,13 +183,13 @@ pub fn start_drill<'a>(cx: &'a Context, request: v1::StartDrillRequest) -> Resul
     Ok(Plan::new(cx).start([Work::Drill(DrillWork { repository, backup, command, timeout_ms, bwlimit })]))
 }
 
-pub fn verify_backups<'a>(cx: &'a Context, request: v1::VerifyBackupsRequest) -> Result<Plan<'a>> {
+pub fn verify_backups<'a>(cx: &'a BackupContext, request: v1::VerifyBackupsRequest) -> Result<Plan<'a>> {
     let v1::VerifyBackupsRequest { repository, backup, quick, bwlimit, .. } = request;
     let repository = cx.repository(repository.as_deref())?;
     Ok(Plan::new(cx).start([Work::Verify(VerifyWork { repository, backup, quick, bwlimit })]))
 }
 
-pub fn prune_backups<'a>(cx: &'a Context, request: v1::PruneBackupsRequest) -> Result<Plan<'a>> {
+pub fn prune_backups<'a>(cx: &'a BackupContext, request: v1::PruneBackupsRequest) -> Result<Plan<'a>> {
     let volume = request.volume;
     let keep = Retention::from(request.keep.unwrap_or_default());
     if volume.is_some() == keep.keeps_all() {
@@ -199,17 +203,27 @@ pub fn prune_backups<'a>(cx: &'a Context, request: v1::PruneBackupsRequest) -> R
     Ok(Plan::new(cx).start([Work::Prune(PruneWork { repository, volume, keep, upgrade_format })]))
 }
 
-pub fn delete_backups<'a>(cx: &'a Context, request: v1::DeleteBackupsRequest) -> Result<Plan<'a>> {
+pub fn delete_backups<'a>(cx: &'a BackupContext, request: v1::DeleteBackupsRequest) -> Result<Plan<'a>> {
     let repository = cx.repository(request.repository.as_deref())?;
     request.backups.iter().try_for_each(|id| check_name(id))?;
     Ok(Plan::new(cx).start([Work::Delete { repository, backups: request.backups }]))
 }
 
-pub fn cancel_job<'a>(cx: &'a Context, request: v1::CancelJobRequest) -> Result<Plan<'a>> {
-    let name = JobId(request.id).to_string();
-    let Some(task) = cx.records.task(JobId(request.id)) else {
-        return Err(AdminRefusal::NotFound { noun: ObjectKind::Job, name });
+/// Cancels a task of the backup daemons, and passes any other job on to the core.
+pub fn cancel_job(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::CancelJobRequest,
+) -> Result<Reply<v1::Done>> {
+    if find_receipt(cx.state, call).is_some() {
+        return Ok(Reply::Now(v1::Done {}));
+    }
+    let job = JobId(request.id);
+    let Some(task) = cx.state.backups().task(job) else {
+        return crate::core::jobs::calls::cancel(cx, call, job).map(Reply::Propose);
     };
+    let cx = &BackupContext::checked(cx.core, cx.state, call)?;
     if !matches!(
         task.work,
         Work::Restore(_) | Work::Backup(BackupWork { policy: None, take_over: false, .. })
@@ -217,39 +231,52 @@ pub fn cancel_job<'a>(cx: &'a Context, request: v1::CancelJobRequest) -> Result<
         cx.require(CANCEL_CLUSTER_JOB)?;
     }
     if task.state.has_ended() {
-        return Err(AdminRefusal::JobFinished { name, state: task.state.to_api().to_string() });
+        return Err(AdminRefusal::JobFinished {
+            name: job.to_string(),
+            state: task.state.to_api().to_string(),
+        });
     }
-    Ok(Plan::new(cx).cancel(task))
+    Plan::new(cx).cancel(task).into_reply(call)
 }
 
-pub fn submit_work<'a>(cx: &'a Context, request: v1::SubmitWorkRequest) -> Result<Plan<'a>> {
+pub fn submit_work<'a>(cx: &'a BackupContext, request: v1::SubmitWorkRequest) -> Result<Plan<'a>> {
     let work = serde_json::from_str(&request.work)
         .map_err(|error| RecordRefusal::Invalid { problem: error.to_string() })?;
-    if cx.state.is_paused() && matches!(work, Work::Tier(_)) {
+    if cx.records.is_paused() && matches!(work, Work::Tier(_)) {
         return Err(invalid(
             "standbys and lifecycle rules are paused, because the metadata was restored",
             "blockctl recovery review",
         ));
     }
     let mut plan = Plan::new(cx).start([work]);
-    for (key, version) in request.expected {
-        if cx.state.record(&key).map_or(0, |record| record.version) != version {
-            // Planning again would not help, so this is not the refusal after which the I/O layer retries.
-            return Err(AdminRefusal::from(RecordRefusal::Conflict { key }).failure().into());
+    // The request has a hash map, whose order must not decide which conflict is reported.
+    for (key, version) in BTreeMap::from_iter(request.expected) {
+        if super::record(cx.state, &key).map_or(0, |record| record.version) != version {
+            return Err(RecordRefusal::Conflict { key }.into());
         }
         plan = plan.depend_on(key);
     }
     Ok(request.put.into_iter().fold(plan, |plan, (key, value)| plan.write(key, Some(value))))
 }
 
-pub fn discard_record<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn discard_record(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::NameRequest,
+) -> Result<Reply<v1::Accepted>> {
+    if let Some(accepted) = find_receipt(cx.state, call) {
+        return Ok(Reply::Now(accepted));
+    }
+    let cx = &BackupContext::new(cx.core, cx.state, Some(call));
     let key = request.name;
     if !cx.records.unreadable().contains(&key) {
         return Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such unreadable record: {key}"))
             .fix("blockctl status")
             .into());
     }
-    Ok(Plan::new(cx)
+    Plan::new(cx)
         .report(EventKind::RecordDiscarded, format!("Discarded the unreadable record {key}"))
-        .write(key, None))
+        .write(key, None)
+        .into_reply(call)
 }

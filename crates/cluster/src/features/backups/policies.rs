@@ -1,7 +1,9 @@
 //! The calls about backup policies, and the work that a policy has due.
 
-use super::context::{Context, Result, check_name, invalid};
+use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
+use crate::core::calls::call::Result;
+use crate::features::publications;
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
 use proto::text::{count, format_date};
@@ -16,7 +18,7 @@ use std::collections::BTreeSet;
 /// A plan starts no more backups or drills after this many volumes, which keeps its commit below the limit of 1 MiB.
 const TASKS_MAX: usize = 600;
 
-fn find<'a>(cx: &'a Context, name: &str) -> Result<&'a Policy> {
+fn find<'a>(cx: &'a BackupContext, name: &str) -> Result<&'a Policy> {
     let missing = || {
         Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} does not exist"))
             .fix("blockctl backup policy list")
@@ -46,7 +48,7 @@ fn spec(name: &str, policy: &Policy) -> v1::BackupPolicySpec {
     }
 }
 
-fn results(cx: &Context, repository: &str, volume: String) -> v1::SelectedVolume {
+fn results(cx: &BackupContext, repository: &str, volume: String) -> v1::SelectedVolume {
     let name = volume_record_name(repository, &volume);
     let status: VolumeStatus =
         cx.records.value(&name).filter(|status| !cx.is_misplaced(status)).unwrap_or_default();
@@ -58,7 +60,7 @@ fn results(cx: &Context, repository: &str, volume: String) -> v1::SelectedVolume
     }
 }
 
-pub fn list_backup_policies(cx: &Context, _: v1::ListRequest) -> Result<v1::BackupPolicies> {
+pub fn list_backup_policies(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::BackupPolicies> {
     let backups = cx.records.overdue_backups(cx.now_ms);
     let drills = cx.records.overdue_drills(cx.now_ms);
     let volumes = cx.volumes();
@@ -77,7 +79,7 @@ pub fn list_backup_policies(cx: &Context, _: v1::ListRequest) -> Result<v1::Back
     Ok(v1::BackupPolicies { policies: policies.collect() })
 }
 
-fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
+fn parse(cx: &BackupContext, spec: v1::BackupPolicySpec) -> Result<Policy> {
     let schedule = |text: &str| {
         Schedule::parse(text).map_err(|error| invalid(error.to_string(), "correct the schedule"))
     };
@@ -119,7 +121,7 @@ fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
     })
 }
 
-pub fn set_backup_policy<'a>(cx: &'a Context, request: v1::SetBackupPolicyRequest) -> Result<Plan<'a>> {
+pub fn set_backup_policy<'a>(cx: &'a BackupContext, request: v1::SetBackupPolicyRequest) -> Result<Plan<'a>> {
     let spec = request.spec.unwrap_or_default();
     let name = spec.name.clone();
     let exists = find(cx, &spec.name).is_ok();
@@ -142,7 +144,7 @@ pub fn set_backup_policy<'a>(cx: &'a Context, request: v1::SetBackupPolicyReques
         .report(EventKind::BackupPolicyCreated, message))
 }
 
-pub fn delete_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn delete_backup_policy<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = &request.name;
     find(cx, name)?;
     let message = format!("Deleted backup policy {name}; its backups and snapshots were kept");
@@ -153,13 +155,13 @@ pub fn delete_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Re
 }
 
 /// Every backup gets a task that the caller can follow, even if an equal one is queued.
-pub fn run_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn run_backup_policy<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = &request.name;
     let policy = find(cx, &request.name)?;
     Ok(backups(cx, name, policy, new_run(cx, name, policy), &[]))
 }
 
-fn new_run(cx: &Context, name: &str, policy: &Policy) -> PolicyStatus {
+fn new_run(cx: &BackupContext, name: &str, policy: &Policy) -> PolicyStatus {
     let volumes = policy.selected_volumes(&cx.volumes());
     let mut old: PolicyStatus = cx.records.value(name).unwrap_or_default();
     old.covered.retain(|id| cx.state.any_volume(VolumeId(*id)).is_some());
@@ -168,14 +170,14 @@ fn new_run(cx: &Context, name: &str, policy: &Policy) -> PolicyStatus {
 }
 
 /// Warns of the volumes that a policy has backed up, and that none selects now.
-pub fn uncovered(cx: &Context) -> Option<v1::HealthCheck> {
+pub fn uncovered(cx: &BackupContext) -> Option<v1::HealthCheck> {
     let covered = BTreeSet::from_iter(
         cx.records.values::<PolicyStatus>().flat_map(|run| &run.covered).copied().map(VolumeId),
     );
     let is_in_service = |id: &VolumeId| {
         cx.state.volumes().contains_key(id)
             && cx.state.hold(*id).is_none()
-            && cx.state.retired_name(*id).is_none()
+            && publications::retired_name(cx.state, *id).is_none()
     };
     let volumes = Vec::from_iter(covered.into_iter().filter(is_in_service).map(|id| cx.volume(id)));
     let selected = BTreeSet::from_iter(
@@ -188,7 +190,7 @@ pub fn uncovered(cx: &Context) -> Option<v1::HealthCheck> {
     Some(v1::HealthCheck::warning(errors::health_codes::BACKUP_UNCOVERED, text, action))
 }
 
-pub fn release_from_backups<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn release_from_backups<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = request.name;
     let volume = [cx.volume(crate::core::calls::lookup::find_volume(cx.state, &name)?)];
     if let Some((policy, _)) =
@@ -211,7 +213,7 @@ pub fn release_from_backups<'a>(cx: &'a Context, request: v1::NameRequest) -> Re
 
 /// Starts the next backups of a run, except for those that are `queued`.
 fn backups<'a>(
-    cx: &'a Context,
+    cx: &'a BackupContext,
     name: &str,
     policy: &Policy,
     mut run: PolicyStatus,
@@ -254,7 +256,7 @@ fn backups<'a>(
 }
 
 /// Starts the policy's backups or drills if they are due. A run that was missed is made up for once.
-pub fn due<'a>(cx: &'a Context, name: &str, policy: &Policy) -> Option<Plan<'a>> {
+pub fn due<'a>(cx: &'a BackupContext, name: &str, policy: &Policy) -> Option<Plan<'a>> {
     let never = PolicyStatus::default();
     let run = cx.records.find(name).unwrap_or(&never);
     let is_due = |time: Option<u64>| time.is_some_and(|time| time <= cx.now_ms);
@@ -271,7 +273,7 @@ pub fn due<'a>(cx: &'a Context, name: &str, policy: &Policy) -> Option<Plan<'a>>
     }
 }
 
-fn drills<'a>(cx: &'a Context, name: &str, policy: &Policy, run: &PolicyStatus) -> Option<Plan<'a>> {
+fn drills<'a>(cx: &'a BackupContext, name: &str, policy: &Policy, run: &PolicyStatus) -> Option<Plan<'a>> {
     let drills = policy.drills.as_ref()?;
     let repository = &policy.repository;
     let mut tested = Vec::from_iter(run.volumes.iter().map(|volume| results(cx, repository, volume.clone())));

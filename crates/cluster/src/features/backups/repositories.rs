@@ -1,7 +1,9 @@
 //! The calls about repositories.
 
-use super::context::{Context, Result, check_name, invalid};
+use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
+use crate::core::calls::call::{Call, Result};
+use crate::registry::View;
 use errors::{ErrorCode, Failure, exit};
 use schema::backups::{
     Catalog, METADATA_PREFIX, MetadataKey, Policy, ProposedAccess, Records, RepositoryConfig,
@@ -13,7 +15,7 @@ use schema::v1::{self, EventKind};
 /// The durations of S3 Object Lock. A lock cannot be shortened, so a typing error must not last beyond ten years.
 const LOCK_RANGE_MS: std::ops::RangeInclusive<u64> = 10_000..=3653 * 86_400_000;
 
-pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Repositories> {
+pub fn list_repositories(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Repositories> {
     let describe = |(name, config): (&str, &RepositoryConfig)| {
         let status: RepositoryStatus = cx.records.value(name).unwrap_or_default();
         let lacking = cx.records.lacking(&schema::backups::Need::Repository(name.into())).into_iter();
@@ -44,7 +46,7 @@ pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Reposit
     })
 }
 
-fn load(cx: &Context, name: Option<&str>) -> Result<(RepositoryConfig, RepositorySecret)> {
+fn load(cx: &BackupContext, name: Option<&str>) -> Result<(RepositoryConfig, RepositorySecret)> {
     let name = cx.repository(name)?;
     let missing = || {
         Failure::new(ErrorCode::UNKNOWN_REPOSITORY, format!("the cluster has no key for repository {name}"))
@@ -53,10 +55,13 @@ fn load(cx: &Context, name: Option<&str>) -> Result<(RepositoryConfig, Repositor
     Ok(cx.records.value(&name).zip(cx.records.value(&name)).ok_or_else(missing)?)
 }
 
+/// Works even while a record is unreadable, because the key lets an administrator restore without the cluster.
 pub fn show_repository_access(
-    cx: &Context,
+    view: &View,
+    call: &Call,
     request: v1::ShowRepositoryAccessRequest,
 ) -> Result<v1::RepositoryAccess> {
+    let cx = &BackupContext::new(view.core, view.state, Some(call));
     let (config, RepositorySecret { key, access_key_id, secret_access_key, .. }) =
         load(cx, request.repository.as_deref())?;
     Ok(v1::RepositoryAccess {
@@ -72,7 +77,7 @@ pub fn show_repository_access(
     })
 }
 
-pub fn add_repository<'a>(cx: &'a Context, request: v1::AddRepositoryRequest) -> Result<Plan<'a>> {
+pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryRequest) -> Result<Plan<'a>> {
     let v1::AddRepositoryRequest { name, access, create, bwlimit, lock_ms, .. } = request;
     check_name(&name)?;
     if let Some(existing) = cx.records.find::<RepositoryConfig>(&name) {
@@ -130,7 +135,7 @@ fn set_address(config: &mut RepositoryConfig, request: &v1::SetRepositoryRequest
     Ok(has_s3_option || request.url.is_some())
 }
 
-pub fn set_repository<'a>(cx: &'a Context, request: v1::SetRepositoryRequest) -> Result<Plan<'a>> {
+pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryRequest) -> Result<Plan<'a>> {
     let name = &request.name;
     let (mut config, old_secret) = load(cx, Some(name))?;
     if cx.records.is_connecting(name) {
@@ -179,7 +184,7 @@ fn users(records: &Records, name: &str) -> Vec<String> {
 }
 
 /// The scheduler later removes the results of the repository's backups and drills.
-pub fn remove_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = &cx.repository(Some(&request.name))?;
     let users = users(cx.records, name).join(", ");
     if !users.is_empty() {
@@ -201,11 +206,11 @@ pub fn remove_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Resul
     ))
 }
 
-pub fn scan_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn scan_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     Ok(Plan::new(cx).start([Work::Scan { repository: cx.repository(Some(&request.name))? }]))
 }
 
-fn metadata_key(cx: &Context) -> Result<MetadataKey> {
+fn metadata_key(cx: &BackupContext) -> Result<MetadataKey> {
     let missing = || {
         Failure::new(ErrorCode::NOT_FOUND, "the cluster has no metadata key yet")
             .cause("it gets one with its first repository")
@@ -214,11 +219,13 @@ fn metadata_key(cx: &Context) -> Result<MetadataKey> {
     Ok(cx.records.value::<MetadataKey>("").ok_or_else(missing)?)
 }
 
-pub fn show_metadata_key(cx: &Context, _: v1::ListRequest) -> Result<v1::MetadataKey> {
+/// Like [`show_repository_access`], works even while a record is unreadable.
+pub fn show_metadata_key(view: &View, call: &Call, _: v1::ListRequest) -> Result<v1::MetadataKey> {
+    let cx = &BackupContext::new(view.core, view.state, Some(call));
     Ok(v1::MetadataKey { key: metadata_key(cx)?.key })
 }
 
-pub fn confirm_metadata_key<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>> {
+pub fn confirm_metadata_key<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Plan<'a>> {
     let message = "Exported the metadata key, which must be kept outside the cluster";
     Ok(Plan::new(cx)
         .put("", &MetadataKey { exported: true, ..metadata_key(cx)? })

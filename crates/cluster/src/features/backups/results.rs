@@ -1,6 +1,7 @@
 //! Lists the backups, the results of backups and drills, and the daemons.
 
-use super::context::{Context, Result};
+use super::context::BackupContext;
+use crate::core::calls::call::Result;
 use schema::backups::health::Overdue;
 use schema::backups::{
     CatalogEntry, ChunkCacheStats, DaemonStatus, DrillResult, Policy, PolicyStatus, VolumeStatus,
@@ -17,7 +18,10 @@ fn selects(query: &v1::ListByVolumeRequest, volume: &str) -> bool {
     query.volume.as_deref().is_none_or(|wanted| wanted == volume)
 }
 
-pub fn list_latest_backups(cx: &Context, request: v1::ListByVolumeRequest) -> Result<v1::LatestBackups> {
+pub fn list_latest_backups(
+    cx: &BackupContext,
+    request: v1::ListByVolumeRequest,
+) -> Result<v1::LatestBackups> {
     let state = cx.records;
     let overdue = by_volume(&state.overdue_backups(cx.now_ms));
     let mut rows = BTreeMap::new();
@@ -47,7 +51,7 @@ pub fn list_latest_backups(cx: &Context, request: v1::ListByVolumeRequest) -> Re
     Ok(v1::LatestBackups { volumes: volumes.collect() })
 }
 
-pub fn list_backups(cx: &Context, request: v1::ListBackupsRequest) -> Result<v1::Backups> {
+pub fn list_backups(cx: &BackupContext, request: v1::ListBackupsRequest) -> Result<v1::Backups> {
     let repository = cx.repository(request.repository.as_deref())?;
     let damaged = cx.damaged(&repository);
     let is_wanted = |backup: &&CatalogEntry| {
@@ -78,7 +82,7 @@ pub fn list_backups(cx: &Context, request: v1::ListBackupsRequest) -> Result<v1:
     Ok(v1::Backups { repository, backups, omitted, unreadable })
 }
 
-pub fn list_drills(cx: &Context, request: v1::ListByVolumeRequest) -> Result<v1::Drills> {
+pub fn list_drills(cx: &BackupContext, request: v1::ListByVolumeRequest) -> Result<v1::Drills> {
     let overdue = by_volume(&cx.records.overdue_drills(cx.now_ms));
     let drills = cx.records.values::<DrillResult>().filter(|drill| selects(&request, &drill.volume));
     let describe = |drill: &DrillResult| v1::Drill {
@@ -88,7 +92,7 @@ pub fn list_drills(cx: &Context, request: v1::ListByVolumeRequest) -> Result<v1:
     Ok(v1::Drills { drills: drills.map(describe).collect() })
 }
 
-pub fn list_backup_daemons(cx: &Context, _: v1::ListRequest) -> Result<v1::BackupDaemons> {
+pub fn list_backup_daemons(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::BackupDaemons> {
     let stats = |stats: ChunkCacheStats| v1::CacheStats {
         bytes: stats.bytes,
         entries: stats.entries,

@@ -1,8 +1,10 @@
 //! The review with which an administrator ends the pause after a restore of the metadata.
 
-use super::context::{Context, Result, invalid};
+use super::context::{BackupContext, invalid};
 use super::plan::Plan;
+use crate::core::calls::call::Result;
 use crate::core::calls::lookup::find_volume;
+use crate::features::{access, projects, rewind, snapshots};
 use errors::health_codes;
 use proto::VolumeId;
 use proto::text::format_ms;
@@ -11,7 +13,7 @@ use schema::backups::{Policy, Work};
 use schema::tiers::{Rule, Standby, StandbySource};
 use schema::v1::{self, EventKind, HoldKind};
 
-pub fn warning(cx: &Context) -> Option<v1::HealthCheck> {
+pub fn warning(cx: &BackupContext) -> Option<v1::HealthCheck> {
     let since_ms = Some(cx.records.find::<Pause>("")?.since_ms);
     let text = "The metadata was restored, so nothing expires and no standby is updated".to_owned();
     let action = "blockctl recovery review, and then blockctl recovery resume".to_owned();
@@ -22,7 +24,7 @@ pub fn warning(cx: &Context) -> Option<v1::HealthCheck> {
 }
 
 /// Returns whether a restore or a drill has ended and has left its volume on hold.
-fn is_left_behind(cx: &Context, volume: &v1::VolumeSummary) -> bool {
+fn is_left_behind(cx: &BackupContext, volume: &v1::VolumeSummary) -> bool {
     let mut works = cx.records.pending_tasks().map(|task| &task.work);
     match volume.hold.as_ref().map(|hold| hold.kind()) {
         Some(HoldKind::Restoring) => {
@@ -33,7 +35,7 @@ fn is_left_behind(cx: &Context, volume: &v1::VolumeSummary) -> bool {
     }
 }
 
-pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
+pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review> {
     let mut items = Vec::new();
     let mut add = |object: String, effect: &str, command: String| {
         items.push(v1::ReviewItem { object, effect: effect.into(), command: format!("blockctl {command}") });
@@ -47,7 +49,7 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
         add(format!("volume {}", trashed.volume.name), &effect, format!("volume undelete @{id}"));
     }
     for (name, deadline) in
-        cx.state.expiries().filter_map(|(id, at)| Some((&cx.state.volumes().get(&id)?.name, at)))
+        projects::expiries(cx.state).filter_map(|(id, at)| Some((&cx.state.volumes().get(&id)?.name, at)))
     {
         add(
             format!("volume {name}"),
@@ -63,14 +65,14 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
         );
     }
     for (name, &id) in &cx.state.index().volume_names {
-        let effect = match cx.state.rewind_window_ms(id) {
-            0 if cx.state.last_minute(id).is_none() => continue,
+        let effect = match rewind::rewind_window_ms(cx.state, id) {
+            0 if rewind::last_minute(cx.state, id).is_none() => continue,
             0 => "is dropped".to_owned(),
             window_ms => format!("expires after {}", format_ms(window_ms)),
         };
         add(format!("rewind history of {name}"), &effect, format!("volume set {name} rewind=DURATION"));
     }
-    for name in cx.state.policies().values().map(|policy| &policy.name) {
+    for name in snapshots::policies(cx.state).values().map(|policy| &policy.name) {
         add(
             format!("snapshot policy {name}"),
             "deletes old snapshots",
@@ -98,23 +100,25 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
 }
 
 /// A user, a provider or a token that was removed after the backup is valid again.
-fn review_access(cx: &Context, mut add: impl FnMut(String, &str, String)) {
+fn review_access(cx: &BackupContext, mut add: impl FnMut(String, &str, String)) {
     for name in cx.state.access().users().keys() {
         add(format!("user {name}"), "has access, even during the pause", format!("user delete {name}"));
     }
-    if let Some(provider) = cx.state.web().logins.as_ref().and_then(|logins| logins.site.provider.as_ref()) {
+    if let Some(provider) =
+        access::web(cx.state).logins.as_ref().and_then(|logins| logins.site.provider.as_ref())
+    {
         add(
             format!("provider {}", provider.issuer),
             "admits users, even during the pause",
             "dashboard set --no-oidc".to_owned(),
         );
     }
-    for name in cx.state.web().tokens.keys() {
+    for name in access::web(cx.state).tokens.keys() {
         add(format!("token {name}"), "has access, even during the pause", format!("token revoke {name}"));
     }
 }
 
-pub fn resume_cluster<'a>(cx: &'a Context, request: v1::ResumeClusterRequest) -> Result<Plan<'a>> {
+pub fn resume_cluster<'a>(cx: &'a BackupContext, request: v1::ResumeClusterRequest) -> Result<Plan<'a>> {
     let mut plan = Plan::new(cx).delete::<Pause>("");
     for name in &request.release {
         let volume = cx.volume(find_volume(cx.state, name)?);
@@ -126,7 +130,7 @@ pub fn resume_cluster<'a>(cx: &'a Context, request: v1::ResumeClusterRequest) ->
         }
         plan = plan.release(VolumeId(volume.id));
     }
-    let resumed = cx.state.is_paused().then(|| "Resumed expiry, lifecycle rules and standbys".to_owned());
+    let resumed = cx.records.is_paused().then(|| "Resumed expiry, lifecycle rules and standbys".to_owned());
     let lines = Vec::from_iter(
         resumed.into_iter().chain(request.release.iter().map(|name| format!("Released volume {name}"))),
     );

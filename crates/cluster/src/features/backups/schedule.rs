@@ -1,14 +1,13 @@
 //! Starts the work that is due, and removes outdated records. As for snapshot policies, nothing is due while the
 //! leader's clock differs from those of the nodes.
 
-use super::context::Context;
+use super::context::BackupContext;
 use super::plan::Plan;
 use super::policies;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
-use crate::features::backups::calls::Inputs;
+use crate::core::leader::Core;
 use crate::features::tiers::lifecycle;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::{Span, Time};
 use schedule::calendar::{DAY, HOUR, MINUTE};
@@ -33,30 +32,44 @@ const TASK_AGE_MAX_MS: u64 = 7 * DAY;
 /// The number of ended tasks that are retained between those ages.
 const TASKS_RETAINED: usize = 100;
 
-impl Service {
-    pub(crate) fn maintain_backups(&mut self, state: &MetaState) {
+#[derive(Debug, Default)]
+pub(super) struct BackupScheduler {
+    /// `None` while the cluster has no records.
+    next_check: Option<Time>,
+    next_cleanup: Time,
+    /// The numbers of repositories, volumes and nodes at the latest check.
+    objects: [usize; 3],
+}
+
+impl BackupScheduler {
+    pub fn next_wake(&self) -> Time {
+        self.next_check.unwrap_or(Time::NEVER)
+    }
+
+    /// Proposes the first plan that is due, if any.
+    pub fn maintain(&mut self, core: &mut Core, state: &MetaState) {
         let records = state.backups();
-        if self.backups.next_check.is_some_and(|next| self.now < next) {
+        if self.next_check.is_some_and(|next| core.now < next) {
             return;
         }
-        self.backups.next_check = (records.count() > 0).then_some(self.now + CHECK_INTERVAL);
+        self.next_check = (records.count() > 0).then_some(core.now + CHECK_INTERVAL);
         if records.count() == 0
             || records.check_readable().is_err()
-            || !self.clock_is_trusted(state)
-            || self.is_in_flight(ProposalKey::Backups)
+            || !core.clock_is_trusted(state)
+            || core.is_in_flight(ProposalKey::Backups)
         {
             return;
         }
         // A warning must end with its object, so a removal does not wait for the interval.
         let objects =
             [records.named::<RepositoryConfig>().count(), state.volumes().len(), state.nodes().len()];
-        let before = std::mem::replace(&mut self.backups.objects, objects);
+        let before = std::mem::replace(&mut self.objects, objects);
         let has_fewer = objects.into_iter().zip(before).any(|(now, before)| now < before);
-        let is_cleanup_due = has_fewer || self.now >= self.backups.next_cleanup;
+        let is_cleanup_due = has_fewer || core.now >= self.next_cleanup;
         if is_cleanup_due {
-            self.backups.next_cleanup = self.now + CLEANUP_INTERVAL;
+            self.next_cleanup = core.now + CLEANUP_INTERVAL;
         }
-        let cx = &Context::new(self, state, None, Inputs::default());
+        let cx = &BackupContext::new(core, state, None);
         let commit = is_cleanup_due
             .then(|| clean_up(cx))
             .filter(|plan| plan.writes() > 0)
@@ -67,14 +80,14 @@ impl Service {
             // Work that is refused stays due, and the health checks report it as overdue.
             .find_map(|plan| plan.into_commit(None).ok());
         if let Some(commit) = commit {
-            self.propose_internal(ProposalKey::Backups, Op::Records(commit));
-            self.backups.next_check = Some(self.now + PLAN_INTERVAL);
+            core.propose_internal(ProposalKey::Backups, Op::Records(commit));
+            self.next_check = Some(core.now + PLAN_INTERVAL);
         }
     }
 }
 
 /// Once a day, backs up the metadata, and removes the data that deleted backups have left.
-fn upkeep<'a>(cx: &'a Context, name: &str, config: &RepositoryConfig) -> Option<Plan<'a>> {
+fn upkeep<'a>(cx: &'a BackupContext, name: &str, config: &RepositoryConfig) -> Option<Plan<'a>> {
     let status: RepositoryStatus = cx.records.value(name).unwrap_or_default();
     if !config.connected
         || config.as_of_ms.is_some()
@@ -105,8 +118,8 @@ fn expired_tasks(mut tasks: Vec<Stored<Task>>, timeline: &Timeline, now_ms: u64)
 }
 
 /// Removes old tasks and receipts, and the records of volumes and nodes that are gone, so that they raise no alerts.
-fn clean_up<'a>(cx: &'a Context) -> Plan<'a> {
-    fn keys<T: Record>(cx: &Context, is_outdated: impl Fn(&str, &T) -> bool) -> Vec<String> {
+fn clean_up<'a>(cx: &'a BackupContext) -> Plan<'a> {
+    fn keys<T: Record>(cx: &BackupContext, is_outdated: impl Fn(&str, &T) -> bool) -> Vec<String> {
         cx.records
             .named()
             .filter(|(name, value)| is_outdated(name, value))
@@ -160,21 +173,6 @@ fn clean_up<'a>(cx: &'a Context) -> Plan<'a> {
         run.volumes.retain(has_volume);
         plan.put(name, &run)
     })
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct BackupScheduler {
-    /// `None` while the cluster has no records.
-    pub(crate) next_check: Option<Time>,
-    pub(crate) next_cleanup: Time,
-    /// The numbers of repositories, volumes and nodes at the latest check.
-    pub(crate) objects: [usize; 3],
-}
-
-impl BackupScheduler {
-    pub fn next_wake(&self) -> Time {
-        self.next_check.unwrap_or(Time::NEVER)
-    }
 }
 
 #[cfg(test)]

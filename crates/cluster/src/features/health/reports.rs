@@ -3,85 +3,50 @@
 //! The replicated state learns of a fault only after a timeout, and of some faults not at all. These checks
 //! keep the cluster from counting as healthy meanwhile, and also while the leader has no current report.
 
-use crate::core::membership::liveness::LastHeartbeat;
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
 use proto::text::format_size;
-use proto::{BranchId, DriveId, NodeId};
 use schema::v1::{Health, HealthCheck};
-use std::collections::BTreeSet;
 
-impl Service {
-    /// Returns the node's heartbeat if it is recent and its sender is still connected. The watch stream of a
-    /// process that has died closes at once, long before `node_dead` has passed.
-    pub(crate) fn current_report(&self, state: &MetaState, node: NodeId) -> Option<&LastHeartbeat> {
-        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), node)?;
-        (self.watch.watcher(node) == Some(heartbeat.process)).then_some(heartbeat)
-    }
-
-    /// Returns whether the drive counts as up although no running process of its node reports that it serves.
-    pub(crate) fn is_unverified(&self, state: &MetaState, id: DriveId) -> bool {
-        if state.drive_down(id) {
-            return false;
-        }
-        let node = state.drives()[&id].node;
-        self.current_report(state, node).is_none()
-            || state.nodes()[&node].is_stopped()
-            || self.is_unserved(state, id)
-    }
-
-    /// Returns whether the drive's volumes are shown as degraded before it is marked down. A new leader first gives
-    /// the nodes time to find it, because every election would otherwise degrade all volumes.
-    pub(crate) fn is_suspect(&self, state: &MetaState, id: DriveId) -> bool {
-        self.is_unverified(state, id) && (self.has_listened_full_period(state) || self.is_unserved(state, id))
-    }
-
-    /// Returns the branches that have a replica on a suspect drive.
-    pub(crate) fn suspect_branches(&self, state: &MetaState) -> BTreeSet<BranchId> {
-        let suspect = state.index().uses.iter().filter(|(drive, _)| self.is_suspect(state, **drive));
-        suspect.flat_map(|(_, branches)| branches.keys().copied()).collect()
-    }
-
-    /// Adds an error for each volume whose guest is waiting for I/O.
-    pub(super) fn stall_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        for (id, node) in state.nodes() {
-            let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), *id);
-            for stall in heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.stalls) {
-                let (cause, action) = describe_stall(state, &node.name, stall);
-                checks.push(HealthCheck {
-                    health: Health::Err.into(),
-                    code: health_codes::VOLUME_STALLED.into(),
-                    text: format!("I/O of volume {} on node {} is stalled: {cause}", stall.volume, node.name),
-                    since_ms: Some(self.stamp_ms().saturating_sub(stall.waited.as_millis())),
-                    action,
-                });
-            }
-        }
-    }
-
-    /// Adds the checks for nodes that count as up: missing reports, and full state directories.
-    pub(super) fn report_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        let mut unreported = Vec::new();
-        for (id, node) in state.nodes().iter().filter(|(_, node)| node.down.is_none()) {
-            match self.current_report(state, *id) {
-                Some(report) if !node.is_stopped() => {
-                    let owner = format!("node {}", node.name);
-                    checks.extend(report.state_dir.and_then(|space| state_dir_check(&owner, space)));
-                }
-                _ => unreported.push(node.name.as_str()),
-            }
-        }
-        if !unreported.is_empty() {
+/// Adds an error for each volume whose guest is waiting for I/O.
+pub(super) fn stall_checks(core: &Core, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+    for (id, node) in state.nodes() {
+        let heartbeat = core.liveness.current(core.now, state.settings().node_dead(), *id);
+        for stall in heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.stalls) {
+            let (cause, action) = describe_stall(state, &node.name, stall);
             checks.push(HealthCheck {
-                health: Health::Warn.into(),
-                code: health_codes::NODE_UNREPORTED.into(),
-                text: format!("The metad leader has no current report from {}", unreported.join(", ")),
-                since_ms: None,
-                action: "this is normal for a few seconds after a restart or an election; check again".into(),
+                health: Health::Err.into(),
+                code: health_codes::VOLUME_STALLED.into(),
+                text: format!("I/O of volume {} on node {} is stalled: {cause}", stall.volume, node.name),
+                since_ms: Some(core.stamp_ms().saturating_sub(stall.waited.as_millis())),
+                action,
             });
         }
+    }
+}
+
+/// Adds the checks for nodes that count as up: missing reports, and full state directories.
+pub(super) fn report_checks(core: &Core, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+    let mut unreported = Vec::new();
+    for (id, node) in state.nodes().iter().filter(|(_, node)| node.down.is_none()) {
+        match core.current_report(state, *id) {
+            Some(report) if !node.is_stopped() => {
+                let owner = format!("node {}", node.name);
+                checks.extend(report.state_dir.and_then(|space| state_dir_check(&owner, space)));
+            }
+            _ => unreported.push(node.name.as_str()),
+        }
+    }
+    if !unreported.is_empty() {
+        checks.push(HealthCheck {
+            health: Health::Warn.into(),
+            code: health_codes::NODE_UNREPORTED.into(),
+            text: format!("The metad leader has no current report from {}", unreported.join(", ")),
+            since_ms: None,
+            action: "this is normal for a few seconds after a restart or an election; check again".into(),
+        });
     }
 }
 

@@ -1,9 +1,39 @@
 //! The administration of nodes, drives and pools.
 
-mod drive_move;
+mod calls;
 mod ok_to_stop;
 pub(crate) mod pools;
 pub(crate) mod slices;
 mod status;
 #[cfg(test)]
 mod tests;
+
+use crate::registry::{Feature, Registry, View};
+use proto::{DriveId, MountId, NodeId};
+use schema::refusal::AdminRefusal;
+use std::collections::BTreeMap;
+
+/// This feature's part of the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {}
+
+impl Feature for Leader {
+    fn register(registry: &mut Registry<Self>) {
+        calls::register(registry);
+        pools::register(registry);
+    }
+}
+
+/// Checks whether node `to` may adopt a drive on whose slices it has found these mount histories.
+///
+/// # Errors
+///
+/// Refuses a drive that was removed, an outdated copy of a drive, and a drive that another node may still use.
+pub fn check_drive_move(
+    view: &View,
+    drive: DriveId,
+    to: NodeId,
+    mounts: &BTreeMap<DriveId, Vec<MountId>>,
+) -> Result<(), AdminRefusal> {
+    view.core.check_drive_move(view.state, drive, to, mounts)
+}

@@ -1,176 +1,82 @@
-//! The leader's side of pools: checks that need the drives' usage, and the warning about misplaced replicas.
+//! The calls for pools, and the warnings about volumes that are in the wrong one.
 
-use crate::core::calls::lookup::{Decided, find_volume};
-use crate::core::commands::answer::AdminResponse;
+use super::Leader;
+use crate::core::calls::call::{Call, Reply, Result, non_empty};
+use crate::core::calls::finish;
 use crate::core::commands::command::Op;
-use crate::core::commands::total;
-use crate::core::jobs::rows::JobKind;
 use crate::core::placement::pools::rules::Placements;
-use crate::core::placement::pools::{Placement, PoolOp, PoolRefusal, PoolRequest};
-use crate::service::Service;
+use crate::core::placement::pools::{Media, PoolOp, PoolRefusal};
+use crate::features::projects;
+use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
 use errors::health_codes;
+use proto::DriveId;
 use proto::text::{abbreviate, count as counted};
-use proto::{BranchId, DriveId, VolumeId};
-use schema::refusal::AdminRefusal;
+use schema::rpc;
 use schema::tiers::{Tier, TierConfig};
-use schema::v1::{Health, HealthCheck};
-use std::collections::{BTreeMap, BTreeSet};
+use schema::v1::{self, Health, HealthCheck};
+use std::collections::BTreeSet;
 
-/// Returns `bytes * part / whole`.
-pub(crate) fn share(bytes: u64, part: u64, whole: u64) -> u64 {
-    u64::try_from(u128::from(bytes) * u128::from(part) / u128::from(whole.max(1))).unwrap_or(u64::MAX)
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    registry.read(rpc::ListPools, list);
+    registry.change(rpc::AssignDrives, assign, finish::drain);
+    registry.change(rpc::DeletePool, delete, finish::done);
+    registry.change(rpc::SetDriveMedia, set_media, finish::done);
 }
 
-impl Service {
-    pub(crate) fn pool_request(
-        &self,
-        state: &MetaState,
-        request: PoolRequest,
-    ) -> Result<Decided, AdminRefusal> {
-        let (op, used) = match request {
-            PoolRequest::List => return Ok(Decided::Answer(AdminResponse::Pools(state.pool_views()))),
-            PoolRequest::Change(mut op) => {
-                if let PoolOp::Assign { drives, .. } = &mut op {
-                    drives.extend(Vec::from_iter(drives.iter().flat_map(|drive| state.slices_of(*drive))));
-                }
-                (op, None)
-            }
-            PoolRequest::Move { name, pool, domain, zones, used } => {
-                let volume = find_volume(state, &name)?;
-                let old = state.placement(volume);
-                let to = Placement {
-                    pool: pool.unwrap_or(old.pool),
-                    domain: domain.unwrap_or(old.domain),
-                    zones: zones.unwrap_or(old.zones),
-                };
-                (PoolOp::Move { volume, to }, used)
-            }
-        };
-        state.check_pool_op(&op)?;
-        match &op {
-            PoolOp::Move { volume, to } => self.check_move_capacity(state, *volume, to, used)?,
-            PoolOp::Assign { pool, drives, keep_data: false, .. } => {
-                self.check_displaced(state, pool, drives)?
-            }
-            _ => {}
-        }
-        Ok(Decided::Command(Op::Pools(op)))
-    }
-
-    /// Checks that the volume fits into the placement, beside the volumes that are already moving to its pool. `used`
-    /// is the size of one copy of its data. Without it, the size is estimated from the drives' usage.
-    pub(crate) fn check_move_capacity(
-        &self,
-        state: &MetaState,
-        volume: VolumeId,
-        to: &Placement,
-        used: Option<u64>,
-    ) -> Result<(), AdminRefusal> {
-        if state.volume_move(volume).is_some() {
-            return Ok(());
-        }
-        let one_copy = used.unwrap_or_else(|| self.estimate_copy(state, volume));
-        let need = bytes_misplaced(state, volume, to, one_copy);
-        let kinds = state.index().moves.iter().map(|job| state.jobs()[job].kind);
-        let arriving = kinds.filter(
-            |kind| matches!(kind, JobKind::MoveVolume { volume } if state.placement(*volume).pool == to.pool),
-        );
-        let promised = total(arriving.map(|kind| self.bytes_to_relocate(state, kind)));
-        self.check_fits(state, to, &BTreeSet::new(), (need, one_copy), promised)
-    }
-
-    /// Checks that the replicas on drives that are to join `pool` fit on the remaining drives of their own pools.
-    fn check_displaced(
-        &self,
-        state: &MetaState,
-        pool: &str,
-        drives: &BTreeSet<DriveId>,
-    ) -> Result<(), AdminRefusal> {
-        let mut needs: BTreeMap<Placement, u64> = BTreeMap::new();
-        for drive in drives {
-            for branch in state.branches_on(*drive).into_iter().flat_map(BTreeMap::keys) {
-                *needs.entry(state.branch_placement(*branch)).or_default() +=
-                    self.estimate_on(state, *drive, *branch);
-            }
-        }
-        needs.retain(|placement, _| placement.pool != pool);
-        for (placement, need) in &needs {
-            let others =
-                needs.iter().filter(|(other, _)| other.pool == placement.pool && *other != placement);
-            self.check_fits(state, placement, drives, (*need, *need), total(others.map(|(_, need)| *need)))?;
-        }
-        Ok(())
-    }
-
-    /// Checks that `need` bytes fit without the drives `excluded`, if one failure domain can take at most `per_domain`
-    /// of them, and `promised` bytes of the free space are spoken for.
-    fn check_fits(
-        &self,
-        state: &MetaState,
-        placement: &Placement,
-        excluded: &BTreeSet<DriveId>,
-        (need, per_domain): (u64, u64),
-        promised: u64,
-    ) -> Result<(), AdminRefusal> {
-        let mut domains: BTreeMap<_, u64> = BTreeMap::new();
-        for (drive, row) in state.drives() {
-            if state.is_in_service(row) && state.allows(placement, *drive) && !excluded.contains(drive) {
-                let free = self.ungranted(state, *drive);
-                let sum = domains.entry(state.domain_of(placement, *drive)).or_default();
-                *sum = sum.saturating_add(free);
-            }
-        }
-        let unpromised = total(domains.values().copied()).saturating_sub(promised);
-        let free = total(domains.values().map(|free| per_domain.min(*free))).min(unpromised);
-        if need <= free {
-            return Ok(());
-        }
-        Err(PoolRefusal::NoCapacity { placement: placement.clone(), need, free }.into())
-    }
-
-    /// Estimates the bytes that a branch uses on a drive. Drives report only their largest replicas, so the others are
-    /// assumed to be of equal size.
-    fn estimate_on(&self, state: &MetaState, drive: DriveId, branch: BranchId) -> u64 {
-        let Some(status) = self.liveness.drive(state.drives()[&drive].node, drive) else { return 0 };
-        let own = || status.largest.iter().filter(|size| size.branch == branch);
-        let replicas =
-            state.branches_on(drive).and_then(|uses| uses.get(&branch)).map_or(0, |n| u64::from(*n));
-        let all_unlisted = state.replicas_on(drive).saturating_sub(status.largest.len() as u64);
-        let unlisted = replicas.saturating_sub(own().count() as u64).min(all_unlisted);
-        let rest = status.used.saturating_sub(total(status.largest.iter().map(|size| size.bytes)));
-        total(own().map(|size| size.bytes)).saturating_add(share(rest, unlisted, all_unlisted))
-    }
-
-    /// Estimates the size of one copy of all branches of a volume.
-    pub(crate) fn estimate_copy(&self, state: &MetaState, volume: VolumeId) -> u64 {
-        let of_branch = |branch| {
-            let drives = state.drives_of(branch).into_iter();
-            let raw = total(drives.map(|(drive, _)| self.estimate_on(state, drive, branch)));
-            raw / u64::from(state.branches()[&branch].class.copies)
-        };
-        total(state.branches_of(volume).map(of_branch))
-    }
-
-    /// Estimates the bytes that a volume's move or a pool change has yet to copy. Other jobs have none.
-    pub(crate) fn bytes_to_relocate(&self, state: &MetaState, kind: JobKind) -> u64 {
-        match kind {
-            JobKind::MoveVolume { volume } => {
-                bytes_misplaced(state, volume, &state.placement(volume), self.estimate_copy(state, volume))
-            }
-            JobKind::PoolChange => total(state.clearing_drives().flat_map(|drive| {
-                state.foreign_branches(drive).map(move |(branch, _)| self.estimate_on(state, drive, branch))
-            })),
-            _ => 0,
-        }
-    }
+fn list(view: &View, _: &Call, _: v1::ListPoolsRequest) -> Result<v1::Pools> {
+    Ok(v1::Pools { pools: view.state.pool_views() })
 }
 
-/// Estimates the bytes in the replicas that are misplaced under `placement`, from the size of one copy.
-fn bytes_misplaced(state: &MetaState, volume: VolumeId, placement: &Placement, one_copy: u64) -> u64 {
-    let chunks =
-        state.branches_of(volume).filter_map(|branch| state.chunks(branch)).map(|c| u64::from(c.count()));
-    share(one_copy, state.misplaced_replicas(volume, placement), chunks.sum())
+fn assign(
+    _: &mut Leader,
+    cx: &mut Context,
+    _: &Call,
+    request: v1::AssignDrivesRequest,
+) -> Result<Reply<v1::DrainResponse>> {
+    let mut drives = BTreeSet::new();
+    for drive in request.drives.into_iter().map(DriveId) {
+        // An unknown drive has no slices, but must reach the check that refuses it.
+        drives.insert(drive);
+        drives.extend(cx.state.slices_of(drive));
+    }
+    let op = PoolOp::Assign {
+        pool: request.pool.clone(),
+        create: request.create,
+        from: non_empty(request.from),
+        drives: drives.clone(),
+        keep_data: request.keep_data,
+    };
+    cx.state.check_pool_op(&op)?;
+    if !request.keep_data {
+        cx.core.check_displaced(cx.state, &request.pool, &drives)?;
+    }
+    Ok(Reply::Propose(Op::Pools(op)))
+}
+
+fn delete(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::DeletePoolRequest,
+) -> Result<Reply<v1::Done>> {
+    Ok(Reply::Propose(Op::Pools(PoolOp::Delete { pool: request.name })))
+}
+
+fn set_media(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::SetDriveMediaRequest,
+) -> Result<Reply<v1::Done>> {
+    let media = match v1::Media::try_from(request.media) {
+        Ok(v1::Media::Unspecified) => None,
+        Ok(v1::Media::Nvme) => Some(Media::Nvme),
+        Ok(v1::Media::Ssd) => Some(Media::Ssd),
+        Ok(v1::Media::Hdd) => Some(Media::Hdd),
+        Err(_) => return Err(PoolRefusal::BadMedia { word: "unknown".into() }.into()),
+    };
+    Ok(Reply::Propose(Op::Pools(PoolOp::SetMedia { drive: DriveId(request.drive), media })))
 }
 
 /// Warns of replicas that violate their volume's placement and that no job is moving. Volumes in the trash are left
@@ -195,7 +101,7 @@ pub(crate) fn misplaced_check(state: &MetaState, placements: &Placements) -> Opt
 /// Warns of volumes that are on hard disks against their class or project. The warm tier is meant to be slow.
 pub(crate) fn media_check(state: &MetaState) -> Option<HealthCheck> {
     let warm = state.backups().find::<TierConfig>(Tier::Warm.as_str());
-    let mut volumes = state.volumes_on_slow_media();
+    let mut volumes = projects::volumes_on_slow_media(state);
     volumes.retain(|volume| warm.is_none_or(|warm| warm.location != state.placement(*volume).pool));
     let names = Vec::from_iter(volumes.iter().map(|volume| state.volumes()[volume].name.clone()));
     Some(HealthCheck {

@@ -14,9 +14,17 @@ mod commands;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use commands::{bind_key, dispatch_keys, log_key_destroyed, store_key};
+pub use commands::{
+    inherits_plaintext, key_of, key_of_volume, key_views, keys_to_read, missing_keys_check, needing,
+    wrapped_keys,
+};
 pub use schema::event::KeyEvent;
 pub use schema::refusal::KeyRefusal;
 
+use crate::core::hooks::{Fact, Hooks};
+use crate::registry::{Feature, Registry};
+use crate::state::MetaState;
 use proto::BranchId;
 use proto::keys::{BranchKeys, DataKeyId, WrappedKey};
 use serde::{Deserialize, Serialize};
@@ -55,4 +63,24 @@ pub enum KeyOp {
     Import(Vec<WrappedKey>),
     /// Destroys a key that nothing uses.
     Erase(DataKeyId),
+}
+
+/// This feature's part of the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {}
+
+impl Feature for Leader {
+    fn register(registry: &mut Registry<Self>) {
+        registry.hooks(&Reactions);
+    }
+}
+
+struct Reactions;
+
+impl Hooks for Reactions {
+    fn on(&self, state: &mut MetaState, fact: Fact) {
+        if let Fact::BranchRemoved(branch) = fact {
+            commands::release_key(state, branch);
+        }
+    }
 }

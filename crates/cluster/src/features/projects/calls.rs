@@ -1,112 +1,140 @@
-//! The leader's side of projects, classes and labels. The replicated side is `features/projects/`.
+//! The handlers of the calls in `projects.proto`.
 
-use crate::core::calls::ids::ProposalKey;
-use crate::core::calls::lookup::{Decided, find_volume};
-use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::{Op, Plan};
-use crate::core::placement::pools::Placement;
-use crate::features::projects::{CatalogOp, CatalogRequest, Contents, Entry, Resolved};
-use crate::service::Service;
+use super::privileges::{changes_limits, default_class, sets_window};
+use super::resolve::{class_named, class_of, definition_views, project, property_views, volumes_of_project};
+use super::{CatalogOp, CatalogRefusal, Edits, Leader, Owner, Property, WriteMode, is_required, property};
+use crate::core::calls::call::{Call, Reply, Result};
+use crate::core::calls::finish;
+use crate::core::calls::lookup::find_volume;
+use crate::core::calls::scope::Scope;
+use crate::core::commands::command::Op;
+use crate::core::commands::total;
+use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
-use proto::names::project_of;
-use proto::{Geometry, LogIndex, Span, Time};
-use schema::refusal::AdminRefusal;
+use proto::VolumeId;
+use schema::roles::privileges::SET_LIMITS;
+use schema::{rpc, v1};
+use std::collections::BTreeMap;
 
-/// Answers a read, or translates the request into a command.
-pub(crate) fn decide(state: &MetaState, request: CatalogRequest) -> Result<Decided, AdminRefusal> {
-    let command = |op| Decided::Command(Op::Catalog(op));
-    Ok(match request {
-        CatalogRequest::Define { owner, name, mode, edits } => {
-            command(CatalogOp::Define { owner, name, mode, edits })
-        }
-        CatalogRequest::Delete { owner, name } => command(CatalogOp::Delete { owner, name }),
-        CatalogRequest::Configure { name, change, config } => {
-            command(CatalogOp::Configure { volume: find_volume(state, &name)?, change, config })
-        }
-        CatalogRequest::List { owner } => {
-            Decided::Answer(AdminResponse::Definitions(owner, state.definition_views(owner)))
-        }
-        CatalogRequest::Properties { name } => {
-            Decided::Answer(AdminResponse::Properties(state.property_views(find_volume(state, &name)?)))
-        }
-    })
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    registry.read(rpc::GetProperties, get_properties);
+    registry.change(rpc::SetProject, set_project, finish::done);
+    registry.change(rpc::DeleteProject, delete_project, finish::done);
+    registry.read(rpc::ShowProject, show_project);
+    registry.read(rpc::ListProjects, list_projects);
+    registry.change(rpc::SetClass, set_class, finish::done);
+    registry.change(rpc::DeleteClass, delete_class, finish::done);
+    registry.read(rpc::ListClasses, list_classes);
 }
 
-/// Returns the command that creates a volume. A volume that does not use the catalog gets a plain command.
-pub(crate) fn creation(
-    state: &MetaState,
-    name: String,
-    size: u64,
-    contents: Contents,
-    plan: Plan,
-    resolved: Resolved,
-) -> Op {
-    let Resolved { class, ref placement, ref policy, expires_after_ms, ref entry, ref key } = resolved;
-    let implied = match contents {
-        Contents::Empty { .. } => Placement::default(),
-        Contents::Clone { branch, .. } => state.branch_placement(branch),
+/// Parses the properties that a request gives to a volume, a class or a project.
+///
+/// # Errors
+///
+/// Fails if a key is unknown or does not apply to `owner`, or if a value is invalid.
+pub fn parse_edits(owner: Owner, properties: &BTreeMap<String, String>) -> Result<Edits> {
+    let pairs = properties.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    Ok(property::parse(owner, pairs)?)
+}
+
+fn get_properties(view: &View, _: &Call, request: v1::GetPropertiesRequest) -> Result<v1::VolumeProperties> {
+    let volume = find_volume(view.state, &request.name)?;
+    Ok(v1::VolumeProperties { properties: property_views(view.state, volume) })
+}
+
+fn set_project(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::SetDefinitionRequest,
+) -> Result<Reply<v1::Done>> {
+    define(cx.state, call, Owner::Project, request).map(Reply::Propose)
+}
+
+fn set_class(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::SetDefinitionRequest,
+) -> Result<Reply<v1::Done>> {
+    // The request is that of `SetProject`, so a class with the name of the caller's project has passed as that project.
+    if let Some(scope) = call.scope().filter(Scope::is_confined) {
+        return Err(scope.forbid("administer the cluster"));
+    }
+    define(cx.state, call, Owner::Class, request).map(Reply::Propose)
+}
+
+fn define(state: &MetaState, call: &Call, owner: Owner, request: v1::SetDefinitionRequest) -> Result<Op> {
+    let mode = match request.mode() {
+        v1::WriteMode::Update => WriteMode::Update,
+        v1::WriteMode::Create => WriteMode::Create,
+        v1::WriteMode::Replace => WriteMode::Replace,
     };
-    let is_plain = project_of(&name).is_none()
-        && (*placement == implied && *entry == Entry::default())
-        && (policy.is_none() && expires_after_ms.is_none() && key.is_none());
-    match contents {
-        _ if !is_plain => {
-            Op::Catalog(CatalogOp::Create { name, size, contents, plan, resolved: Box::new(resolved) })
-        }
-        Contents::Empty { chunk_shift } => {
-            Op::VolumeCreate { name, geometry: Geometry { size, chunk_shift }, class, plan }
-        }
-        Contents::Clone { branch, generation } => {
-            Op::CloneCreate { branch, generation, name, size, class, plan }
-        }
+    let edits = parse_edits(owner, &request.properties)?;
+    let name = request.name;
+    let requires_encryption = project(state, &name).is_some_and(|row| is_required(&row.properties));
+    let lifts_requirement = requires_encryption && edits.contains_key(&Property::Encryption);
+    // The other modes remove the limits that they do not mention.
+    if mode != WriteMode::Update
+        || lifts_requirement
+        || changes_limits(state, &edits, default_class(state, &name))
+    {
+        call.require(SET_LIMITS)?;
     }
+    if mode == WriteMode::Replace || (mode == WriteMode::Update && sets_window(&edits)) {
+        call.require_fresh_login()?;
+    }
+    Ok(Op::Catalog(CatalogOp::Define { owner, name, mode, edits }))
 }
 
-/// Decides when the expiries are checked next: after any command, or at `next`.
-#[derive(Debug, Default)]
-pub(crate) struct ExpiryTimer {
-    seen: LogIndex,
-    next: Time,
-    /// No expiry is proposed before this time, so that a refused one is not repeated at once.
-    paused_until: Time,
+fn delete_project(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::DeleteDefinitionRequest,
+) -> Result<Reply<v1::Done>> {
+    Ok(Reply::Propose(Op::Catalog(CatalogOp::Delete { owner: Owner::Project, name: request.name })))
 }
 
-impl ExpiryTimer {
-    pub(crate) fn next_wake(&self) -> Time {
-        self.next
+fn delete_class(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::DeleteDefinitionRequest,
+) -> Result<Reply<v1::Done>> {
+    // Deleting a preset resets it even while volumes use it, which can shorten their rewind history.
+    if class_named(cx.state, &request.name).is_some_and(|class| class.contains_key(&Property::Rewind)) {
+        call.require_fresh_login()?;
     }
+    Ok(Reply::Propose(Op::Catalog(CatalogOp::Delete { owner: Owner::Class, name: request.name })))
 }
 
-/// How often an expired volume that is still in use is examined again.
-const EXPIRY_RETRY: Span = Span::secs(5);
+fn show_project(view: &View, _: &Call, request: v1::ShowProjectRequest) -> Result<v1::Definition> {
+    let owner = Owner::Project;
+    let name = request.name;
+    let found = definition_views(view.state, owner).into_iter().find(|project| project.name == name);
+    found.ok_or_else(|| CatalogRefusal::NotFound { owner, name }.into())
+}
 
-impl Service {
-    /// Proposes moving each expired volume to the trash, unless it is in use, is held or has a protected snapshot.
-    pub(crate) fn maintain_expiries(&mut self, state: &MetaState) {
-        if self.expiries.seen == state.applied() && self.now < self.expiries.next {
-            return;
-        }
-        let now = self.now;
-        let uptime_ms = self.uptime_ms();
-        let at = self.stamp_ms();
-        let is_paused = now < self.expiries.paused_until;
-        let retry_at = now + EXPIRY_RETRY;
-        self.expiries.seen = state.applied();
-        self.expiries.next = Time::NEVER;
-        for (volume, deadline) in
-            state.expiries().filter(|(id, _)| state.hold(*id).is_none() && !state.is_paused())
-        {
-            let remaining = deadline.saturating_sub(uptime_ms);
-            let check_at = if remaining > 0 { now + Span::millis(remaining) } else { retry_at };
-            self.expiries.next = self.expiries.next.min(check_at);
-            let is_due = remaining == 0 && !is_paused && self.has_listened_full_period(state);
-            if is_due && state.check_delete(at, volume, None, true, true).is_ok() {
-                self.propose_internal(ProposalKey::Expire(volume), Op::Catalog(CatalogOp::Expire { volume }));
-                self.expiries.paused_until = retry_at;
-            }
-        }
-        if is_paused {
-            self.expiries.next = self.expiries.next.min(self.expiries.paused_until);
+fn list_projects(view: &View, call: &Call, _: v1::ListDefinitionsRequest) -> Result<v1::Projects> {
+    let mut definitions = definition_views(view.state, Owner::Project);
+    if let Some(own) = call.project() {
+        definitions.retain(|project| project.name == own);
+    }
+    Ok(v1::Projects { definitions })
+}
+
+fn list_classes(view: &View, call: &Call, _: v1::ListDefinitionsRequest) -> Result<v1::Classes> {
+    let state = view.state;
+    let mut definitions = definition_views(state, Owner::Class);
+    // A project's members see every class, but its totals count only their own volumes.
+    if let Some(own) = call.project() {
+        for class in &mut definitions {
+            let has_class = |volume: &VolumeId| class_of(state, *volume) == Some(class.name.as_str());
+            let volumes = Vec::from_iter(volumes_of_project(state, own).filter(has_class));
+            class.volumes = volumes.len() as u64;
+            class.provisioned = total(volumes.into_iter().map(|volume| state.size_of(volume)));
         }
     }
+    Ok(v1::Classes { definitions })
 }

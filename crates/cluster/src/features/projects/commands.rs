@@ -1,7 +1,12 @@
 //! The handlers of [`CatalogOp`], and the calls through which other commands keep the catalog consistent.
 
+use super::encryption::{check_all_encrypted, check_encrypted, is_fully_encrypted};
 use super::property::{self, describe};
-use super::quota::Demand;
+use super::quota::{Demand, check_demand, check_new_name};
+use super::resolve::{
+    catalog_entry, check_references, class_named, layers, limits, project, volumes_of_class,
+    volumes_of_project,
+};
 use super::{
     CatalogEvent, CatalogOp, CatalogRefusal, Contents, Edits, Owner, Properties, Property, Resolved, Value,
 };
@@ -13,6 +18,7 @@ use crate::core::commands::validate::{check_copies, check_labels, check_name};
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::features::keys::KeyRefusal;
+use crate::features::{access, keys, snapshots, volumes};
 use crate::state::MetaState;
 use proto::names::project_of;
 use proto::{Geometry, VolumeId};
@@ -45,307 +51,296 @@ fn is_proxmox_disk(name: &str) -> bool {
     })
 }
 
-impl MetaState {
-    pub(crate) fn dispatch_catalog(&mut self, at: u64, op: &CatalogOp) -> Decision {
-        match op {
-            CatalogOp::Define { owner, name, mode, edits } => {
-                self.apply_define(at, *owner, name, *mode, edits)
+pub(crate) fn dispatch_catalog(state: &mut MetaState, at: u64, op: &CatalogOp) -> Decision {
+    match op {
+        CatalogOp::Define { owner, name, mode, edits } => apply_define(state, at, *owner, name, *mode, edits),
+        CatalogOp::Delete { owner, name } => apply_undefine(state, at, *owner, name),
+        CatalogOp::Create { name, size, contents, plan, resolved } => {
+            apply_create(state, at, name, *size, *contents, plan, resolved)
+        }
+        CatalogOp::Configure { volume, change, config } => {
+            apply_configure(state, at, *volume, *change, config)
+        }
+        CatalogOp::Expire { volume } => apply_expire(state, at, *volume),
+    }
+}
+
+fn definitions_mut(state: &mut MetaState, owner: Owner) -> &mut BTreeMap<String, Definition> {
+    let definitions = &mut state.catalog.definitions;
+    if owner == Owner::Project { &mut definitions.projects } else { &mut definitions.classes }
+}
+
+fn defined(state: &MetaState, owner: Owner, name: &str) -> Option<Properties> {
+    match owner {
+        Owner::Project => project(state, name).map(|project| project.properties.clone()),
+        _ => class_named(state, name).map(|properties| properties.into_owned()),
+    }
+}
+
+fn apply_define(
+    state: &mut MetaState,
+    at: u64,
+    owner: Owner,
+    name: &str,
+    mode: WriteMode,
+    edits: &Edits,
+) -> Decision {
+    check_name(name)?;
+    check_references(state, edits)?;
+    let old = defined(state, owner, name);
+    let name = name.to_owned();
+    let mut properties = match (mode, &old) {
+        _ if matches!(&*name, "none" | "inherit") => return Err(CatalogRefusal::Reserved { name }.into()),
+        (WriteMode::Create, Some(_)) => return Err(CatalogRefusal::Exists { owner, name }.into()),
+        (WriteMode::Update, None) => return Err(CatalogRefusal::NotFound { owner, name }.into()),
+        (WriteMode::Update, Some(old)) => old.clone(),
+        (_, None) if definitions_mut(state, owner).len() >= DEFINITIONS_MAX => {
+            return Err(CatalogRefusal::TooMany { owner, limit: DEFINITIONS_MAX as u64 }.into());
+        }
+        (WriteMode::Create | WriteMode::Replace, _) => Properties::new(),
+    };
+    edit(&mut properties, edits);
+    let count = |property: Property| u8::try_from(properties.get(&property)?.number()?).ok();
+    if let Some((copies, minimum)) = count(Property::Copies).zip(count(Property::MinInSync)) {
+        check_copies(copies, minimum)?;
+    }
+    if owner == Owner::Project && is_required(&properties) && !old.as_ref().is_some_and(is_required) {
+        check_all_encrypted(state, &name)?;
+    }
+    if old.as_ref() != Some(&properties) {
+        definitions_mut(state, owner).insert(name.clone(), Definition { properties });
+        definitions_changed(
+            state,
+            at,
+            CatalogEvent::Defined { owner, name, is_new: old.is_none(), settings: describe(edits) },
+        );
+    }
+    Ok(AdminResponse::Done)
+}
+
+fn apply_undefine(state: &mut MetaState, at: u64, owner: Owner, name: &str) -> Decision {
+    let is_preset = owner == Owner::Class && property::preset(name).is_some();
+    let describe =
+        |volume| state.any_volume(volume).map(|row| format!("volume {}", state.branch_name(row.branch)));
+    let users: Vec<String> = match owner {
+        _ if is_preset => Vec::new(),
+        Owner::Project => {
+            let trashed = state.trash.iter().filter(|(_, row)| project_of(&row.volume.name) == Some(name));
+            volumes_of_project(state, name)
+                .chain(trashed.map(|(volume, _)| *volume))
+                .filter_map(describe)
+                .collect()
+        }
+        _ => {
+            let volumes = volumes_of_class(state, name).filter_map(describe);
+            state.catalog.definitions.naming(Property::Class, name).into_iter().chain(volumes).collect()
+        }
+    };
+    let name = name.to_owned();
+    if !users.is_empty() && defined(state, owner, &name).is_some() {
+        return Err(CatalogRefusal::in_use(format!("{} {name}", owner.capitalized()), users).into());
+    }
+    if owner == Owner::Project {
+        access::revoke_project_members(state, at, &name);
+    }
+    match definitions_mut(state, owner).remove(&name) {
+        Some(_) => definitions_changed(state, at, CatalogEvent::Deleted { owner, name, is_preset }),
+        None if is_preset => return Err(CatalogRefusal::Preset { name }.into()),
+        None => return Err(CatalogRefusal::NotFound { owner, name }.into()),
+    }
+    Ok(AdminResponse::Done)
+}
+
+fn definitions_changed(state: &mut MetaState, at: u64, event: CatalogEvent) {
+    state.mark_dirty(Key::Definitions);
+    state.record_change(Change::Limits);
+    state.log_event(at, EventKind::Catalog(event));
+}
+
+fn apply_create(
+    state: &mut MetaState,
+    at: u64,
+    name: &str,
+    size: u64,
+    contents: Contents,
+    plan: &Plan,
+    resolved: &Resolved,
+) -> Decision {
+    let Resolved { class, ref placement, ref entry, .. } = *resolved;
+    check_new_name(state, name)?;
+    check_encrypted(state, name, resolved.key.is_some())?;
+    check_references(state, &entry.local.iter().map(|(key, value)| (*key, Some(value.clone()))).collect())?;
+    if *placement != Placement::default() {
+        state.check_placement(placement, class.copies)?;
+    }
+    state.check_plan_in(plan, placement)?;
+    let policy = resolved.policy.as_ref().map(|name| snapshots::find_policy(state, name)).transpose()?;
+    let layers = layers(state, name, Some(&entry.local));
+    let needs = policy.map_or(0, |policy| state.policies[&policy].max_snapshots);
+    if let Some((limit, source)) = layers.number(Property::MaxSnapshots).filter(|(limit, _)| needs > *limit) {
+        return Err(CatalogRefusal::TooManySnapshots { name: name.into(), needs, limit, source }.into());
+    }
+    // A client that repeats a creation must learn that the volume exists, even if that has used the quota up.
+    if state.volume_named(name).is_none() {
+        check_demand(
+            state,
+            &Demand { volume: None, name, size, copies: class.copies, pool: &placement.pool, layers },
+        )?;
+    }
+
+    let response = match contents {
+        Contents::Empty { chunk_shift } => {
+            volumes::apply_volume_create(state, at, name, Geometry { size, chunk_shift }, class, plan)
+        }
+        Contents::Clone { branch, generation } => {
+            volumes::apply_clone_create(state, at, (branch, generation), name, size, class, plan)
+        }
+    }?;
+    let AdminResponse::VolumeCreated { volume } = response else {
+        unreachable!("both operations create a volume")
+    };
+    state.set_initial_placement(volume, placement.clone());
+    if let Some(key) = &resolved.key {
+        keys::store_key(state, key);
+        state.bind_key(state.volumes[&volume].branch, Some(key.id));
+    }
+    let expiry = resolved.expires_after_ms.map(|lifetime| expiry_after(state, at, lifetime));
+    set_entry(state, volume, Entry { expiry, ..entry.clone() });
+    end_expiry_of_managed_disk(state, volume);
+    limits_changed(state, volume);
+    if let Some(policy) = policy {
+        snapshots::apply_policy_attach(state, at, policy, volume)
+            .expect("a new volume has no quota of its own");
+    }
+    Ok(response)
+}
+
+fn expiry_after(state: &MetaState, at: u64, lifetime_ms: u64) -> Expiry {
+    Expiry {
+        uptime_ms: state.uptime_ms().saturating_add(lifetime_ms),
+        wall_ms: at.saturating_add(lifetime_ms),
+    }
+}
+
+fn apply_configure(
+    state: &mut MetaState,
+    at: u64,
+    volume: VolumeId,
+    mut change: ClassChange,
+    config: &Config,
+) -> Decision {
+    let name = state.live_name(volume)?;
+    check_references(state, &config.properties)?;
+    let old = catalog_entry(state, volume).cloned().unwrap_or_default();
+    let mut entry = old.clone();
+    entry.labels.retain(|key, _| !config.remove_labels.contains(key));
+    entry.labels.extend(config.labels.clone());
+    check_labels(&entry.labels)?;
+    for (&property, value) in &config.properties {
+        let number = value.as_ref().and_then(Value::number);
+        match (property, value) {
+            (Property::Copies, Some(_)) => change.copies = number.and_then(|copies| copies.try_into().ok()),
+            (Property::MinInSync, Some(_)) => {
+                change.min_in_sync = number.and_then(|minimum| minimum.try_into().ok())
             }
-            CatalogOp::Delete { owner, name } => self.apply_undefine(at, *owner, name),
-            CatalogOp::Create { name, size, contents, plan, resolved } => {
-                self.apply_create(at, name, *size, *contents, plan, resolved)
+            (Property::ExpiresAfter, Some(_)) => {
+                entry.expiry = number.map(|lifetime| expiry_after(state, at, lifetime))
             }
-            CatalogOp::Configure { volume, change, config } => {
-                self.apply_configure(at, *volume, *change, config)
+            (Property::Class, Some(Value::None)) => drop(entry.local.remove(&property)),
+            (Property::Class, Some(_)) => edit(&mut entry.local, &[(property, value.clone())].into()),
+            _ if property.is_initial() => {
+                return Err(CatalogRefusal::OnlyAtCreation { name, property }.into());
             }
-            CatalogOp::Expire { volume } => self.apply_expire(at, *volume),
+            _ => edit(&mut entry.local, &[(property, value.clone())].into()),
         }
+        entry.initial.remove(&property);
     }
-
-    fn definitions_mut(&mut self, owner: Owner) -> &mut BTreeMap<String, Definition> {
-        let definitions = &mut self.catalog.definitions;
-        if owner == Owner::Project { &mut definitions.projects } else { &mut definitions.classes }
+    if config.properties.contains_key(&Property::Class)
+        && let Some(source) = layers(state, &name, Some(&entry.local)).requirement()
+        && !is_fully_encrypted(state, volume)
+    {
+        return Err(KeyRefusal::Required { name, source }.into());
     }
-
-    fn defined(&self, owner: Owner, name: &str) -> Option<Properties> {
-        match owner {
-            Owner::Project => self.project(name).map(|project| project.properties.clone()),
-            _ => self.class_named(name).map(|properties| properties.into_owned()),
-        }
+    // This is the last step that can fail.
+    if change != ClassChange::default() {
+        volumes::apply_volume_set(state, at, volume, change)?;
     }
-
-    fn apply_define(
-        &mut self,
-        at: u64,
-        owner: Owner,
-        name: &str,
-        mode: WriteMode,
-        edits: &Edits,
-    ) -> Decision {
-        check_name(name)?;
-        self.check_references(edits)?;
-        let old = self.defined(owner, name);
-        let name = name.to_owned();
-        let mut properties = match (mode, &old) {
-            _ if matches!(&*name, "none" | "inherit") => return Err(CatalogRefusal::Reserved { name }.into()),
-            (WriteMode::Create, Some(_)) => return Err(CatalogRefusal::Exists { owner, name }.into()),
-            (WriteMode::Update, None) => return Err(CatalogRefusal::NotFound { owner, name }.into()),
-            (WriteMode::Update, Some(old)) => old.clone(),
-            (_, None) if self.definitions_mut(owner).len() >= DEFINITIONS_MAX => {
-                return Err(CatalogRefusal::TooMany { owner, limit: DEFINITIONS_MAX as u64 }.into());
-            }
-            (WriteMode::Create | WriteMode::Replace, _) => Properties::new(),
-        };
-        edit(&mut properties, edits);
-        let count = |property: Property| u8::try_from(properties.get(&property)?.number()?).ok();
-        if let Some((copies, minimum)) = count(Property::Copies).zip(count(Property::MinInSync)) {
-            check_copies(copies, minimum)?;
-        }
-        if owner == Owner::Project && is_required(&properties) && !old.as_ref().is_some_and(is_required) {
-            self.check_all_encrypted(&name)?;
-        }
-        if old.as_ref() != Some(&properties) {
-            self.definitions_mut(owner).insert(name.clone(), Definition { properties });
-            self.definitions_changed(
-                at,
-                CatalogEvent::Defined { owner, name, is_new: old.is_none(), settings: describe(edits) },
-            );
-        }
-        Ok(AdminResponse::Done)
+    if entry != old {
+        let labels = config.labels.iter().map(|(key, value)| format!("label {key}={value}"));
+        let removed = config.remove_labels.iter().filter(|key| old.labels.contains_key(*key));
+        let settings = describe(&config.properties).into_iter().chain(labels);
+        let settings = settings.chain(removed.map(|key| format!("no label {key}"))).collect();
+        set_entry(state, volume, entry);
+        state.record_change(Change::Limits);
+        state.log_event(at, EventKind::Catalog(CatalogEvent::Configured { name, settings }));
     }
+    Ok(AdminResponse::Done)
+}
 
-    fn apply_undefine(&mut self, at: u64, owner: Owner, name: &str) -> Decision {
-        let is_preset = owner == Owner::Class && property::preset(name).is_some();
-        let describe =
-            |volume| self.any_volume(volume).map(|row| format!("volume {}", self.branch_name(row.branch)));
-        let users: Vec<String> = match owner {
-            _ if is_preset => Vec::new(),
-            Owner::Project => {
-                let trashed = self.trash.iter().filter(|(_, row)| project_of(&row.volume.name) == Some(name));
-                self.volumes_of_project(name)
-                    .chain(trashed.map(|(volume, _)| *volume))
-                    .filter_map(describe)
-                    .collect()
-            }
-            _ => {
-                let volumes = self.volumes_of_class(name).filter_map(describe);
-                self.catalog.definitions.naming(Property::Class, name).into_iter().chain(volumes).collect()
-            }
-        };
-        let name = name.to_owned();
-        if !users.is_empty() && self.defined(owner, &name).is_some() {
-            return Err(CatalogRefusal::in_use(format!("{} {name}", owner.capitalized()), users).into());
-        }
-        if owner == Owner::Project {
-            self.revoke_project_members(at, &name);
-        }
-        match self.definitions_mut(owner).remove(&name) {
-            Some(_) => self.definitions_changed(at, CatalogEvent::Deleted { owner, name, is_preset }),
-            None if is_preset => return Err(CatalogRefusal::Preset { name }.into()),
-            None => return Err(CatalogRefusal::NotFound { owner, name }.into()),
-        }
-        Ok(AdminResponse::Done)
+fn apply_expire(state: &mut MetaState, at: u64, volume: VolumeId) -> Decision {
+    let name = state.live_name(volume)?;
+    let expiry = catalog_entry(state, volume).and_then(|entry| entry.expiry);
+    if expiry.is_none_or(|expiry| expiry.uptime_ms > state.uptime_ms()) || state.has_frozen(volume) {
+        return Err(AdminRefusal::Changed { name });
     }
+    volumes::check_delete(state, at, volume, None, true, true)?;
+    state.log_event(at, EventKind::Catalog(CatalogEvent::Expired { name }));
+    volumes::apply_volume_trash(state, at, volume, None, true, true)
+}
 
-    fn definitions_changed(&mut self, at: u64, event: CatalogEvent) {
-        self.mark_dirty(Key::Definitions);
-        self.record_change(Change::Limits);
-        self.log_event(at, EventKind::Catalog(event));
+fn set_entry(state: &mut MetaState, volume: VolumeId, entry: Entry) {
+    let is_change = match entry == Entry::default() {
+        true => state.catalog.entries.remove(&volume).is_some(),
+        false => state.catalog.entries.insert(volume, entry.clone()) != Some(entry),
+    };
+    if is_change {
+        state.mark_dirty(Key::CatalogEntry(volume));
     }
+}
 
-    fn apply_create(
-        &mut self,
-        at: u64,
-        name: &str,
-        size: u64,
-        contents: Contents,
-        plan: &Plan,
-        resolved: &Resolved,
-    ) -> Decision {
-        let Resolved { class, ref placement, ref entry, .. } = *resolved;
-        self.check_new_name(name)?;
-        self.check_encrypted(name, resolved.key.is_some())?;
-        self.check_references(&entry.local.iter().map(|(key, value)| (*key, Some(value.clone()))).collect())?;
-        if *placement != Placement::default() {
-            self.check_placement(placement, class.copies)?;
-        }
-        self.check_plan_in(plan, placement)?;
-        let policy = resolved.policy.as_ref().map(|name| self.find_policy(name)).transpose()?;
-        let layers = self.layers(name, Some(&entry.local));
-        let needs = policy.map_or(0, |policy| self.policies[&policy].max_snapshots);
-        if let Some((limit, source)) =
-            layers.number(Property::MaxSnapshots).filter(|(limit, _)| needs > *limit)
-        {
-            return Err(CatalogRefusal::TooManySnapshots { name: name.into(), needs, limit, source }.into());
-        }
-        // A client that repeats a creation must learn that the volume exists, even if that has used the quota up.
-        if self.volume_named(name).is_none() {
-            self.check_demand(&Demand {
-                volume: None,
-                name,
-                size,
-                copies: class.copies,
-                pool: &placement.pool,
-                layers,
-            })?;
-        }
-
-        let response = match contents {
-            Contents::Empty { chunk_shift } => {
-                self.apply_volume_create(at, name, Geometry { size, chunk_shift }, class, plan)
-            }
-            Contents::Clone { branch, generation } => {
-                self.apply_clone_create(at, (branch, generation), name, size, class, plan)
-            }
-        }?;
-        let AdminResponse::VolumeCreated { volume } = response else {
-            unreachable!("both operations create a volume")
-        };
-        self.set_initial_placement(volume, placement.clone());
-        if let Some(key) = &resolved.key {
-            self.store_key(key);
-            self.bind_key(self.volumes[&volume].branch, Some(key.id));
-        }
-        let expiry = resolved.expires_after_ms.map(|lifetime| self.expiry_after(at, lifetime));
-        self.set_entry(volume, Entry { expiry, ..entry.clone() });
-        self.end_expiry_of_managed_disk(volume);
-        self.limits_changed(volume);
-        if let Some(policy) = policy {
-            self.apply_policy_attach(at, policy, volume).expect("a new volume has no quota of its own");
-        }
-        Ok(response)
+/// Records that the nodes need the limits of a new volume, if it has any.
+fn limits_changed(state: &mut MetaState, volume: VolumeId) {
+    if limits(state, volume) != Default::default() {
+        state.record_change(Change::Limits);
     }
+}
 
-    fn expiry_after(&self, at: u64, lifetime_ms: u64) -> Expiry {
-        Expiry {
-            uptime_ms: self.uptime_ms().saturating_add(lifetime_ms),
-            wall_ms: at.saturating_add(lifetime_ms),
-        }
+/// Takes note of a volume's new name, which may be in another project.
+pub(crate) fn catalog_renamed(state: &mut MetaState, from: &str, to: &str) {
+    if project_of(from) != project_of(to) {
+        state.record_change(Change::Limits);
     }
+}
 
-    fn apply_configure(
-        &mut self,
-        at: u64,
-        volume: VolumeId,
-        mut change: ClassChange,
-        config: &Config,
-    ) -> Decision {
-        let name = self.live_name(volume)?;
-        self.check_references(&config.properties)?;
-        let old = self.catalog_entry(volume).cloned().unwrap_or_default();
-        let mut entry = old.clone();
-        entry.labels.retain(|key, _| !config.remove_labels.contains(key));
-        entry.labels.extend(config.labels.clone());
-        check_labels(&entry.labels)?;
-        for (&property, value) in &config.properties {
-            let number = value.as_ref().and_then(Value::number);
-            match (property, value) {
-                (Property::Copies, Some(_)) => {
-                    change.copies = number.and_then(|copies| copies.try_into().ok())
-                }
-                (Property::MinInSync, Some(_)) => {
-                    change.min_in_sync = number.and_then(|minimum| minimum.try_into().ok())
-                }
-                (Property::ExpiresAfter, Some(_)) => {
-                    entry.expiry = number.map(|lifetime| self.expiry_after(at, lifetime))
-                }
-                (Property::Class, Some(Value::None)) => drop(entry.local.remove(&property)),
-                (Property::Class, Some(_)) => edit(&mut entry.local, &[(property, value.clone())].into()),
-                _ if property.is_initial() => {
-                    return Err(CatalogRefusal::OnlyAtCreation { name, property }.into());
-                }
-                _ => edit(&mut entry.local, &[(property, value.clone())].into()),
-            }
-            entry.initial.remove(&property);
-        }
-        if config.properties.contains_key(&Property::Class)
-            && let Some(source) = self.layers(&name, Some(&entry.local)).requirement()
-            && !self.is_fully_encrypted(volume)
-        {
-            return Err(KeyRefusal::Required { name, source }.into());
-        }
-        // This is the last step that can fail.
-        if change != ClassChange::default() {
-            self.apply_volume_set(at, volume, change)?;
-        }
-        if entry != old {
-            let labels = config.labels.iter().map(|(key, value)| format!("label {key}={value}"));
-            let removed = config.remove_labels.iter().filter(|key| old.labels.contains_key(*key));
-            let settings = describe(&config.properties).into_iter().chain(labels);
-            let settings = settings.chain(removed.map(|key| format!("no label {key}"))).collect();
-            self.set_entry(volume, entry);
-            self.record_change(Change::Limits);
-            self.log_event(at, EventKind::Catalog(CatalogEvent::Configured { name, settings }));
-        }
-        Ok(AdminResponse::Done)
-    }
+/// Ends the expiry of a volume that has returned from the trash, which would otherwise go straight back.
+pub(crate) fn catalog_restored(state: &mut MetaState, volume: VolumeId) {
+    let entry = catalog_entry(state, volume).cloned().unwrap_or_default();
+    set_entry(state, volume, Entry { expiry: None, ..entry });
+    limits_changed(state, volume);
+}
 
-    fn apply_expire(&mut self, at: u64, volume: VolumeId) -> Decision {
-        let name = self.live_name(volume)?;
-        let expiry = self.catalog_entry(volume).and_then(|entry| entry.expiry);
-        if expiry.is_none_or(|expiry| expiry.uptime_ms > self.uptime_ms()) || self.has_frozen(volume) {
-            return Err(AdminRefusal::Changed { name });
-        }
-        self.check_delete(at, volume, None, true, true)?;
-        self.log_event(at, EventKind::Catalog(CatalogEvent::Expired { name }));
-        self.apply_volume_trash(at, volume, None, true, true)
+/// Ends the expiry of a volume that enters service, if it came from the class or the project or has passed.
+pub(crate) fn end_unintended_expiry(state: &mut MetaState, volume: VolumeId) {
+    let mut entry = catalog_entry(state, volume).cloned().unwrap_or_default();
+    let is_inherited = entry.initial.remove(&Property::ExpiresAfter).is_some();
+    let ended = entry.expiry.take_if(|expiry| is_inherited || expiry.uptime_ms <= state.uptime_ms());
+    if ended.is_some() {
+        set_entry(state, volume, entry);
     }
+}
 
-    fn set_entry(&mut self, volume: VolumeId, entry: Entry) {
-        let is_change = match entry == Entry::default() {
-            true => self.catalog.entries.remove(&volume).is_some(),
-            false => self.catalog.entries.insert(volume, entry.clone()) != Some(entry),
-        };
-        if is_change {
-            self.mark_dirty(Key::CatalogEntry(volume));
-        }
+/// Ends the inherited expiry of a disk whose lifetime belongs to Proxmox VE or Kubernetes. A disk that an
+/// administrator creates for them has no labels, so only the name identifies it.
+fn end_expiry_of_managed_disk(state: &mut MetaState, volume: VolumeId) {
+    let name = &state.volumes[&volume].name;
+    let is_inherited =
+        catalog_entry(state, volume).is_some_and(|entry| entry.initial.contains_key(&Property::ExpiresAfter));
+    if is_inherited && (is_proxmox_disk(name) || schema::claim::is_volume_name(name)) {
+        end_unintended_expiry(state, volume);
     }
+}
 
-    /// Records that the nodes need the limits of a new volume, if it has any.
-    fn limits_changed(&mut self, volume: VolumeId) {
-        if self.limits(volume) != Default::default() {
-            self.record_change(Change::Limits);
-        }
-    }
-
-    /// Takes note of a volume's new name, which may be in another project.
-    pub(crate) fn catalog_renamed(&mut self, from: &str, to: &str) {
-        if project_of(from) != project_of(to) {
-            self.record_change(Change::Limits);
-        }
-    }
-
-    /// Ends the expiry of a volume that has returned from the trash, which would otherwise go straight back.
-    pub(crate) fn catalog_restored(&mut self, volume: VolumeId) {
-        let entry = self.catalog_entry(volume).cloned().unwrap_or_default();
-        self.set_entry(volume, Entry { expiry: None, ..entry });
-        self.limits_changed(volume);
-    }
-
-    /// Ends the expiry of a volume that enters service, if it came from the class or the project or has passed.
-    pub(crate) fn end_unintended_expiry(&mut self, volume: VolumeId) {
-        let mut entry = self.catalog_entry(volume).cloned().unwrap_or_default();
-        let is_inherited = entry.initial.remove(&Property::ExpiresAfter).is_some();
-        let ended = entry.expiry.take_if(|expiry| is_inherited || expiry.uptime_ms <= self.uptime_ms());
-        if ended.is_some() {
-            self.set_entry(volume, entry);
-        }
-    }
-
-    /// Ends the inherited expiry of a disk whose lifetime belongs to Proxmox VE or Kubernetes. A disk that an
-    /// administrator creates for them has no labels, so only the name identifies it.
-    fn end_expiry_of_managed_disk(&mut self, volume: VolumeId) {
-        let name = &self.volumes[&volume].name;
-        let is_inherited = self
-            .catalog_entry(volume)
-            .is_some_and(|entry| entry.initial.contains_key(&Property::ExpiresAfter));
-        if is_inherited && (is_proxmox_disk(name) || schema::claim::is_volume_name(name)) {
-            self.end_unintended_expiry(volume);
-        }
-    }
-
-    /// Removes the row of an erased volume.
-    pub(crate) fn catalog_erased(&mut self, volume: VolumeId) {
-        self.set_entry(volume, Entry::default());
-    }
+/// Removes the row of an erased volume.
+pub(crate) fn catalog_erased(state: &mut MetaState, volume: VolumeId) {
+    set_entry(state, volume, Entry::default());
 }

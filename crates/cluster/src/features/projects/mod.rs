@@ -12,15 +12,30 @@
 //! - No command puts an unencrypted volume into a project that requires encryption.
 //! - A volume's project may be missing after a recovery from the drives. It then has no quotas or defaults.
 
-pub(crate) mod calls;
+mod calls;
 mod commands;
 mod encryption;
+mod expiry;
 mod media;
+mod privileges;
 mod quota;
 mod resolve;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
+pub use calls::parse_edits;
+pub(crate) use commands::{
+    catalog_erased, catalog_renamed, catalog_restored, dispatch_catalog, end_unintended_expiry,
+};
+pub use media::volumes_on_slow_media;
+pub(crate) use privileges::{changes_limits, default_class, sets_window};
+pub(crate) use quota::{check_catalog, check_growth, check_snapshot_limit};
+pub use quota::{check_new_name, check_new_size};
+pub use resolve::{
+    catalog_entry, class_named, class_of, definition_views, expiries, follow_after, followed_guest,
+    growth_ceiling, limits, pool_users, project, property_views, resolve_new, volumes_of_project,
+};
+pub(crate) use resolve::{check_references, creation, layers, layers_of};
 pub use schema::catalog::{
     CatalogEvent, CatalogRefusal, Config, Definition, Definitions, Entry, Expiry, Source, WriteMode,
     is_required, property,
@@ -29,9 +44,12 @@ pub use schema::properties::{Edits, Owner, Properties, Property, Value};
 
 use crate::core::branches::rows::{Class, ClassChange};
 use crate::core::commands::command::Plan;
+use crate::core::leader::Notice;
+use crate::registry::{Context, Feature, Phase, Registry};
+use expiry::ExpiryTimer;
 use proto::compat::FeatureLevel;
 use proto::keys::WrappedKey;
-use proto::{BranchId, Generation, VolumeId};
+use proto::{BranchId, Generation, Time, VolumeId};
 use schema::placement::Placement;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -110,18 +128,30 @@ impl CatalogOp {
     }
 }
 
-/// An administrator's request that concerns the catalog. `owner` is a project or a class.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
-pub enum CatalogRequest {
-    /// As [`CatalogOp::Define`].
-    Define { owner: Owner, name: String, mode: WriteMode, edits: Edits },
-    /// As [`CatalogOp::Delete`].
-    Delete { owner: Owner, name: String },
-    /// Lists the projects or the classes.
-    List { owner: Owner },
-    /// As [`CatalogOp::Configure`], for the volume `name`.
-    Configure { name: String, change: ClassChange, config: Config },
-    /// Returns the properties of the volume `name`, each with its source.
-    Properties { name: String },
+/// This feature's part of the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {
+    expiries: ExpiryTimer,
+}
+
+impl Feature for Leader {
+    fn register(registry: &mut Registry<Self>) {
+        calls::register(registry);
+    }
+
+    fn maintain(&mut self, cx: &mut Context, phase: Phase) {
+        if phase == Phase::Timers {
+            self.expiries.maintain(cx);
+        }
+    }
+
+    fn next_wake(&self) -> Time {
+        self.expiries.next_wake()
+    }
+
+    fn notice(&mut self, _: &mut Context, notice: &Notice) {
+        if matches!(notice, Notice::BecameLeader) {
+            self.expiries = ExpiryTimer::default();
+        }
+    }
 }

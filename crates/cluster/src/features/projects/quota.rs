@@ -3,13 +3,15 @@
 //! The checks run when a command is applied, not when it is proposed, so concurrent requests cannot exceed a quota
 //! together.
 
+use super::encryption::{check_encrypted, is_fully_encrypted};
+use super::resolve::{catalog_entry, layers, layers_of, project, volumes_of_project};
 use super::{CatalogRefusal, Owner, Property};
 use crate::core::branches::rows::PolicyId;
 use crate::core::commands::command::Op;
-use crate::core::commands::validate::{NameError, check_name};
+use crate::core::commands::validate::check_volume_name;
+use crate::features::snapshots;
 use crate::state::MetaState;
 use proto::VolumeId;
-use proto::limits::NAME_MAX;
 use proto::names::project_of;
 use schema::catalog::Layers;
 use schema::refusal::AdminRefusal;
@@ -25,168 +27,136 @@ pub(super) struct Demand<'a> {
     pub layers: Layers<'a>,
 }
 
-impl MetaState {
-    /// Checks the form of a volume's name, which is `VOLUME` or `PROJECT/VOLUME`.
-    pub fn check_volume_name(&self, name: &str) -> Result<(), AdminRefusal> {
-        let Some((project, volume)) = name.split_once('/') else {
-            return check_name(name);
-        };
-        let fault = match check_name(project).and_then(|()| check_name(volume)) {
-            _ if name.len() > NAME_MAX => NameError::TooLong,
-            Err(AdminRefusal::BadName { fault, .. }) => fault,
-            result => return result,
-        };
-        Err(AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
+/// Checks that a volume may get this name, which requires its project to exist.
+pub fn check_new_name(state: &MetaState, name: &str) -> Result<(), AdminRefusal> {
+    check_volume_name(name)?;
+    match project_of(name).filter(|name| project(state, name).is_none()) {
+        Some(project) => Err(CatalogRefusal::NotFound { owner: Owner::Project, name: project.into() }.into()),
+        None => Ok(()),
     }
+}
 
-    /// Checks that a volume may get this name, which requires its project to exist.
-    pub fn check_new_name(&self, name: &str) -> Result<(), AdminRefusal> {
-        self.check_volume_name(name)?;
-        match project_of(name).filter(|project| self.project(project).is_none()) {
-            Some(project) => {
-                Err(CatalogRefusal::NotFound { owner: Owner::Project, name: project.into() }.into())
-            }
-            None => Ok(()),
+/// Refuses a command that would break a rule of the catalog. The command's own handler makes all other checks.
+pub(crate) fn check_catalog(state: &MetaState, op: &Op) -> Result<(), AdminRefusal> {
+    let size = |volume: &VolumeId| state.size_of(*volume);
+    let project = |volume: &VolumeId| state.any_volume(*volume).and_then(|row| project_of(&row.name));
+    match op {
+        Op::VolumeResize { volume, to, .. } => check_growth(state, *volume, *to),
+        Op::Rollback { volume, branch, generation, .. } => {
+            let snapshot = state.snapshots.get(&(*branch, *generation));
+            snapshot.map_or(Ok(()), |snapshot| check_growth(state, *volume, snapshot.size))
         }
-    }
-
-    /// Refuses a command that would break a rule of the catalog. The command's own handler makes all other checks.
-    pub(crate) fn check_catalog(&self, op: &Op) -> Result<(), AdminRefusal> {
-        let size = |volume: &VolumeId| self.size_of(*volume);
-        let project = |volume: &VolumeId| self.any_volume(*volume).and_then(|row| project_of(&row.name));
-        match op {
-            Op::VolumeResize { volume, to, .. } => self.check_growth(*volume, *to),
-            Op::Rollback { volume, branch, generation, .. } => {
-                let snapshot = self.snapshots.get(&(*branch, *generation));
-                snapshot.map_or(Ok(()), |snapshot| self.check_growth(*volume, snapshot.size))
-            }
-            Op::VolumeRename { volume, to: name, .. } if project_of(name) != project(volume) => {
-                self.check_new_name(name)?;
-                self.check_encrypted(name, self.is_fully_encrypted(*volume))?;
-                self.check_change(*volume, Some(name), size(volume))
-            }
-            Op::VolumeRestore { volume, name } => {
-                if project_of(name) != project(volume) {
-                    self.check_new_name(name)?;
-                }
-                self.check_encrypted(name, self.is_fully_encrypted(*volume))?;
-                self.check_change(*volume, Some(name), size(volume))
-            }
-            Op::PolicyAttach { policy, volume } => self.check_snapshot_limit(*volume, Some(*policy)),
-            Op::PolicyDelete { policy } => {
-                let name = self.policies.get(policy).map_or("", |row| &row.name);
-                let users = self.catalog.definitions.naming(Property::SnapshotPolicy, name);
-                if users.is_empty() {
-                    Ok(())
-                } else {
-                    Err(CatalogRefusal::in_use(format!("Policy {name}"), users).into())
-                }
-            }
-            _ => Ok(()),
+        Op::VolumeRename { volume, to: name, .. } if project_of(name) != project(volume) => {
+            check_new_name(state, name)?;
+            check_encrypted(state, name, is_fully_encrypted(state, *volume))?;
+            check_change(state, *volume, Some(name), size(volume))
         }
-    }
-
-    /// Checks the quotas if `size` would make the volume larger.
-    pub(crate) fn check_growth(&self, volume: VolumeId, size: u64) -> Result<(), AdminRefusal> {
-        if size > self.size_of(volume) { self.check_change(volume, None, size) } else { Ok(()) }
-    }
-
-    /// Checks the quotas for an existing volume that gets `size`, and optionally another name.
-    fn check_change(&self, volume: VolumeId, name: Option<&str>, size: u64) -> Result<(), AdminRefusal> {
-        let Some(row) = self.any_volume(volume) else { return Ok(()) };
-        let name = name.unwrap_or(&row.name);
-        let copies = self.branches[&row.branch].class.copies;
-        let layers = self.layers(name, self.catalog_entry(volume).map(|entry| &entry.local));
-        self.check_demand(&Demand {
-            volume: Some(volume),
-            name,
-            size,
-            copies,
-            pool: &self.placement(volume).pool,
-            layers,
-        })
-    }
-
-    /// Checks the limits of its project on the size of a new volume whose other settings are not known yet.
-    pub fn check_new_size(&self, name: &str, size: u64) -> Result<(), AdminRefusal> {
-        // Without copies and a pool, the volume adds nothing to the overcommitment.
-        self.check_demand(&Demand {
-            volume: None,
-            name,
-            size,
-            copies: 0,
-            pool: "",
-            layers: self.layers(name, None),
-        })
-    }
-
-    pub(super) fn check_demand(&self, demand: &Demand) -> Result<(), AdminRefusal> {
-        let Demand { name, size, pool, ref layers, .. } = *demand;
-        let project = project_of(name).unwrap_or_default().to_owned();
-        let is_other = |volume: &VolumeId| Some(*volume) != demand.volume;
-        if let Some((limit, source)) =
-            layers.number(Property::MaxVolumeSize).filter(|(limit, _)| size > *limit)
-        {
-            return Err(CatalogRefusal::TooLarge { name: name.into(), size, limit, source }.into());
+        Op::VolumeRestore { volume, name } => {
+            if project_of(name) != project(volume) {
+                check_new_name(state, name)?;
+            }
+            check_encrypted(state, name, is_fully_encrypted(state, *volume))?;
+            check_change(state, *volume, Some(name), size(volume))
         }
-        if let Some((quota, _)) = layers.number(Property::Quota) {
-            let others =
-                self.volumes_of_project(&project).filter(is_other).map(|volume| self.size_of(volume));
-            let others = others.fold(0, u64::saturating_add);
-            if others.saturating_add(size) > quota {
-                return Err(CatalogRefusal::QuotaExceeded {
-                    name: name.into(),
-                    size,
-                    project,
-                    others,
-                    quota,
-                }
-                .into());
+        Op::PolicyAttach { policy, volume } => check_snapshot_limit(state, *volume, Some(*policy)),
+        Op::PolicyDelete { policy } => {
+            let name = state.policies.get(policy).map_or("", |row| &row.name);
+            let users = state.catalog.definitions.naming(Property::SnapshotPolicy, name);
+            if users.is_empty() {
+                Ok(())
+            } else {
+                Err(CatalogRefusal::in_use(format!("Policy {name}"), users).into())
             }
         }
-        if let Some((limit, _)) = layers.number(Property::Overcommit) {
-            let drill = schema::v1::HoldKind::Drill.to_string();
-            let is_scratch = |id| self.hold(id).is_some_and(|hold| hold.kind == drill);
-            let others = self
-                .volumes
-                .iter()
-                .filter(|(id, _)| is_other(id) && !is_scratch(**id) && self.placement(**id).pool == pool);
-            let others = others
-                .map(|(_, row)| &self.branches[&row.branch])
-                .map(|row| (row.geometry.size, row.class.copies));
-            let raw = others
-                .chain([(size, demand.copies)])
-                .map(|(size, copies)| u128::from(size) * u128::from(copies));
-            let drives = self
-                .drives
-                .iter()
-                .filter(|(id, drive)| self.is_in_service(drive) && self.pool_of(**id) == pool);
-            let capacity: u128 = drives.map(|(_, drive)| u128::from(drive.capacity)).sum();
-            let percent =
-                u64::try_from((raw.sum::<u128>() * 100).div_ceil(capacity.max(1))).unwrap_or(u64::MAX);
-            if percent > limit {
-                return Err(
-                    CatalogRefusal::Overcommitted { project, pool: pool.into(), percent, limit }.into()
-                );
-            }
-        }
-        Ok(())
+        _ => Ok(()),
     }
+}
 
-    /// Checks the limit of the volume's class or project for one more manual snapshot, or else for all that `policy`
-    /// retains.
-    pub(crate) fn check_snapshot_limit(
-        &self,
-        volume: VolumeId,
-        policy: Option<PolicyId>,
-    ) -> Result<(), AdminRefusal> {
-        let Some((limit, source)) = self.layers_of(volume).number(Property::MaxSnapshots) else {
-            return Ok(());
-        };
-        let needs = self.quota_demand(volume, policy) + u64::from(policy.is_none());
-        if needs <= limit {
-            return Ok(());
-        }
-        Err(CatalogRefusal::TooManySnapshots { name: self.live_name(volume)?, needs, limit, source }.into())
+/// Checks the quotas if `size` would make the volume larger.
+pub(crate) fn check_growth(state: &MetaState, volume: VolumeId, size: u64) -> Result<(), AdminRefusal> {
+    if size > state.size_of(volume) { check_change(state, volume, None, size) } else { Ok(()) }
+}
+
+/// Checks the quotas for an existing volume that gets `size`, and optionally another name.
+fn check_change(
+    state: &MetaState,
+    volume: VolumeId,
+    name: Option<&str>,
+    size: u64,
+) -> Result<(), AdminRefusal> {
+    let Some(row) = state.any_volume(volume) else { return Ok(()) };
+    let name = name.unwrap_or(&row.name);
+    let copies = state.branches[&row.branch].class.copies;
+    let layers = layers(state, name, catalog_entry(state, volume).map(|entry| &entry.local));
+    check_demand(
+        state,
+        &Demand { volume: Some(volume), name, size, copies, pool: &state.placement(volume).pool, layers },
+    )
+}
+
+/// Checks the limits of its project on the size of a new volume whose other settings are not known yet.
+pub fn check_new_size(state: &MetaState, name: &str, size: u64) -> Result<(), AdminRefusal> {
+    // Without copies and a pool, the volume adds nothing to the overcommitment.
+    check_demand(
+        state,
+        &Demand { volume: None, name, size, copies: 0, pool: "", layers: layers(state, name, None) },
+    )
+}
+
+pub(super) fn check_demand(state: &MetaState, demand: &Demand) -> Result<(), AdminRefusal> {
+    let Demand { name, size, pool, ref layers, .. } = *demand;
+    let project = project_of(name).unwrap_or_default().to_owned();
+    let is_other = |volume: &VolumeId| Some(*volume) != demand.volume;
+    if let Some((limit, source)) = layers.number(Property::MaxVolumeSize).filter(|(limit, _)| size > *limit) {
+        return Err(CatalogRefusal::TooLarge { name: name.into(), size, limit, source }.into());
     }
+    if let Some((quota, _)) = layers.number(Property::Quota) {
+        let others = volumes_of_project(state, &project).filter(is_other).map(|volume| state.size_of(volume));
+        let others = others.fold(0, u64::saturating_add);
+        if others.saturating_add(size) > quota {
+            return Err(
+                CatalogRefusal::QuotaExceeded { name: name.into(), size, project, others, quota }.into()
+            );
+        }
+    }
+    if let Some((limit, _)) = layers.number(Property::Overcommit) {
+        let drill = schema::v1::HoldKind::Drill.to_string();
+        let is_scratch = |id| state.hold(id).is_some_and(|hold| hold.kind == drill);
+        let others = state
+            .volumes
+            .iter()
+            .filter(|(id, _)| is_other(id) && !is_scratch(**id) && state.placement(**id).pool == pool);
+        let others = others
+            .map(|(_, row)| &state.branches[&row.branch])
+            .map(|row| (row.geometry.size, row.class.copies));
+        let raw =
+            others.chain([(size, demand.copies)]).map(|(size, copies)| u128::from(size) * u128::from(copies));
+        let drives = state
+            .drives
+            .iter()
+            .filter(|(id, drive)| state.is_in_service(drive) && state.pool_of(**id) == pool);
+        let capacity: u128 = drives.map(|(_, drive)| u128::from(drive.capacity)).sum();
+        let percent = u64::try_from((raw.sum::<u128>() * 100).div_ceil(capacity.max(1))).unwrap_or(u64::MAX);
+        if percent > limit {
+            return Err(CatalogRefusal::Overcommitted { project, pool: pool.into(), percent, limit }.into());
+        }
+    }
+    Ok(())
+}
+
+/// Checks the limit of the volume's class or project for one more manual snapshot, or else for all that `policy`
+/// retains.
+pub(crate) fn check_snapshot_limit(
+    state: &MetaState,
+    volume: VolumeId,
+    policy: Option<PolicyId>,
+) -> Result<(), AdminRefusal> {
+    let Some((limit, source)) = layers_of(state, volume).number(Property::MaxSnapshots) else {
+        return Ok(());
+    };
+    let needs = snapshots::quota_demand(state, volume, policy) + u64::from(policy.is_none());
+    if needs <= limit {
+        return Ok(());
+    }
+    Err(CatalogRefusal::TooManySnapshots { name: state.live_name(volume)?, needs, limit, source }.into())
 }

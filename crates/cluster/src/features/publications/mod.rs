@@ -15,17 +15,28 @@
 //! - Only volumes outside the trash have a row, and a publication has at least one host.
 //! - A [`Claim`] exists only while its device has seen every write to the volume.
 
+mod calls;
 mod commands;
-pub(crate) mod presence;
+mod presence;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use commands::{
+    admit_target, check_unpublished, dispatch_provisioning, end_claim, excluding_host, finish_retirement,
+    resolve_ticket, set_usage,
+};
+pub use commands::{publication, retired_name};
 pub use schema::event::ProvisioningEvent;
 pub use schema::publication::{Claim, Migration, Publication};
 pub use schema::refusal::ProvisioningRefusal;
 
-use proto::LogIndex;
+use crate::core::hooks::{Fact, Hooks};
+use crate::features::backups;
+use crate::registry::{Feature, Registry};
+use crate::state::MetaState;
+use proto::{LogIndex, VolumeId};
+use schema::refusal::AdminRefusal;
 use serde::{Deserialize, Serialize};
 
 /// The row of a volume that is published or retired.
@@ -71,6 +82,35 @@ impl Action {
             }
             (Action::Unpublish { host }, Some(revision)) => Action::UnpublishAt { host, revision },
             (action, _) => action,
+        }
+    }
+}
+
+/// This feature's part of the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {
+    presence: presence::Presence,
+}
+
+impl Feature for Leader {
+    fn register(registry: &mut Registry<Self>) {
+        calls::register(registry);
+        registry.hooks(&Reactions);
+    }
+}
+
+struct Reactions;
+
+impl Hooks for Reactions {
+    fn check_unused(&self, state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+        check_unpublished(state, volume)
+    }
+
+    fn on(&self, state: &mut MetaState, fact: Fact) {
+        if let Fact::ReaderLeft { at, volume } = fact
+            && !backups::is_paused(state)
+        {
+            finish_retirement(state, at, volume);
         }
     }
 }

@@ -4,6 +4,7 @@
 //! of an idle group therefore equalled its point when the question was sent, so the group needs no pause.
 
 use super::View;
+use super::commands::{extensible_points, is_idle};
 use crate::core::commands::command::IdlePoint;
 use crate::state::MetaState;
 use proto::bugs::Bug;
@@ -59,7 +60,7 @@ impl IdlePoll {
     }
 
     fn points(&self, state: &MetaState, members: &[VolumeId]) -> Option<Vec<View>> {
-        state.extensible_points(members.iter().map(|volume| state.volumes()[volume].branch), self.minute_ms)
+        extensible_points(state, members.iter().map(|volume| state.volumes()[volume].branch), self.minute_ms)
     }
 
     /// Takes the answer to an open question, and ignores any other. Returns whether it was the last one.
@@ -92,7 +93,7 @@ impl IdlePoll {
                 }
             }
             let point = IdlePoint { view, confirmed_in };
-            if !state.is_idle(point) {
+            if !is_idle(state, point) {
                 return Verdict::Seal;
             }
             points.push(point);

@@ -1,8 +1,9 @@
 //! Describes the history of a volume, and warns of histories that are interrupted or may be shortened.
 
-use crate::features::rewind::histories_on;
-use crate::service::Service;
-use crate::state::MetaState;
+use super::commands::{history, rewind_group, rewind_window_ms};
+use super::lookup::histories_on;
+use super::recorder::history_obstacle;
+use crate::registry::View;
 use errors::health_codes;
 use proto::VolumeId;
 use proto::text::{abbreviate, count};
@@ -13,77 +14,69 @@ use std::collections::BTreeSet;
 /// More consecutive minutes than this without a point raise a warning.
 const MISSED_MAX: u32 = 10;
 
-impl Service {
-    /// Returns `None` if the volume has no history and is not meant to have one.
-    pub(crate) fn history_view(&self, state: &MetaState, volume: VolumeId) -> Option<v1::RewindHistory> {
-        let mut ranges: Vec<v1::MinuteRange> = Vec::new();
-        for (_, point) in state.history(volume) {
-            match ranges.last_mut() {
-                Some(range) if range.last_ms + MINUTE == point.first_ms => range.last_ms = point.last_ms,
-                _ => ranges.push(v1::MinuteRange { first_ms: point.first_ms, last_ms: point.last_ms }),
-            }
+/// Describes the history of a volume outside the trash. Returns `None` if it has none and is not meant to have one.
+///
+/// The list of members is not filtered for the caller.
+pub(crate) fn history_view(view: &View, volume: VolumeId) -> Option<v1::RewindHistory> {
+    let state = view.state;
+    let recorder = &view.features.rewind.recorder;
+    let mut ranges: Vec<v1::MinuteRange> = Vec::new();
+    for (_, point) in history(state, volume) {
+        match ranges.last_mut() {
+            Some(range) if range.last_ms + MINUTE == point.first_ms => range.last_ms = point.last_ms,
+            _ => ranges.push(v1::MinuteRange { first_ms: point.first_ms, last_ms: point.last_ms }),
         }
-        let window_ms = state.rewind_window_ms(volume);
-        if window_ms == 0 && ranges.is_empty() {
-            return None;
-        }
-        let mut members = Vec::new();
-        if let Some(group) = state.rewind_group(volume) {
-            let all =
-                state.index().volume_names.iter().filter(|(_, id)| state.rewind_group(**id) == Some(group));
-            // The volume of a drill has the properties of its original.
-            members.extend(all.filter(|(_, id)| state.hold(**id).is_none()).map(|(name, _)| name.clone()));
-        }
-        let problem = if state.hold(volume).is_some() || self.missed_minutes(state, volume) > 1 {
-            self.history_obstacle(state, volume)
-                .unwrap_or_else(|| "the volume or its group could not be flushed in time".into())
-        } else {
-            String::new()
-        };
-        Some(v1::RewindHistory { window_ms, ranges, members, problem, used: None })
     }
+    let window_ms = rewind_window_ms(state, volume);
+    if window_ms == 0 && ranges.is_empty() {
+        return None;
+    }
+    let mut members = Vec::new();
+    if let Some(group) = rewind_group(state, volume) {
+        let all =
+            state.index().volume_names.iter().filter(|(_, id)| rewind_group(state, **id) == Some(group));
+        // The volume of a drill has the properties of its original.
+        members.extend(all.filter(|(_, id)| state.hold(**id).is_none()).map(|(name, _)| name.clone()));
+    }
+    let problem = if state.hold(volume).is_some() || recorder.missed_minutes(state, volume) > 1 {
+        history_obstacle(view.core, state, volume)
+            .unwrap_or_else(|| "the volume or its group could not be flushed in time".into())
+    } else {
+        String::new()
+    };
+    Some(v1::RewindHistory { window_ms, ranges, members, problem, used: None })
+}
 
-    fn missed_minutes(&self, state: &MetaState, volume: VolumeId) -> u32 {
-        let recording = self.recorder.volumes.get(&volume);
-        recording
-            .filter(|_| state.last_minute(volume) != self.recorder.minute_ms)
-            .map_or(0, |recording| recording.missed)
-    }
-
-    /// Adds the warnings `REWIND_AT_RISK` and `REWIND_INTERRUPTED`.
-    pub(crate) fn history_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        let mut warn = |code: &str, volumes: BTreeSet<VolumeId>, problem: &str, action: &str| {
-            let names: Vec<String> =
-                volumes.into_iter().filter_map(|id| Some(state.any_volume(id)?.name.clone())).collect();
-            checks.extend((!names.is_empty()).then(|| HealthCheck {
-                health: Health::Warn.into(),
-                code: code.into(),
-                text: format!(
-                    "The rewind history of {} {problem}: {}",
-                    count(names.len(), "volume"),
-                    abbreviate(&names)
-                ),
-                since_ms: None,
-                action: action.into(),
-            }));
-        };
-        let filling = state.drives().iter().filter(|(_, row)| row.fill.is_some());
-        warn(
-            health_codes::REWIND_AT_RISK,
-            filling.flat_map(|(drive, _)| histories_on(state, *drive).into_keys()).collect(),
-            "is shortened when space runs out",
-            "clone the minutes that you still need, and free space or add drives",
-        );
-        warn(
-            health_codes::REWIND_INTERRUPTED,
-            self.recorder
-                .volumes
-                .keys()
-                .copied()
-                .filter(|id| self.missed_minutes(state, *id) > MISSED_MAX)
-                .collect(),
-            "is not being recorded",
-            "blockctl volume show gives the reason",
-        );
-    }
+/// Adds the warnings `REWIND_AT_RISK` and `REWIND_INTERRUPTED`.
+pub(super) fn history_checks(view: &View, checks: &mut Vec<HealthCheck>) {
+    let state = view.state;
+    let recorder = &view.features.rewind.recorder;
+    let mut warn = |code: &str, volumes: BTreeSet<VolumeId>, problem: &str, action: &str| {
+        let names: Vec<String> =
+            volumes.into_iter().filter_map(|id| Some(state.any_volume(id)?.name.clone())).collect();
+        checks.extend((!names.is_empty()).then(|| HealthCheck {
+            health: Health::Warn.into(),
+            code: code.into(),
+            text: format!(
+                "The rewind history of {} {problem}: {}",
+                count(names.len(), "volume"),
+                abbreviate(&names)
+            ),
+            since_ms: None,
+            action: action.into(),
+        }));
+    };
+    let filling = state.drives().iter().filter(|(_, row)| row.fill.is_some());
+    warn(
+        health_codes::REWIND_AT_RISK,
+        filling.flat_map(|(drive, _)| histories_on(state, *drive).into_keys()).collect(),
+        "is shortened when space runs out",
+        "clone the minutes that you still need, and free space or add drives",
+    );
+    warn(
+        health_codes::REWIND_INTERRUPTED,
+        recorder.volumes().filter(|id| recorder.missed_minutes(state, *id) > MISSED_MAX).collect(),
+        "is not being recorded",
+        "blockctl volume show gives the reason",
+    );
 }

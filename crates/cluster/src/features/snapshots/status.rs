@@ -44,7 +44,7 @@ pub(crate) fn snapshot_views(state: &MetaState, volume: Option<VolumeId>) -> Vec
 }
 
 /// Lists the snapshots that exist only in the cold tier.
-pub(crate) fn cold_snapshot_views(state: &MetaState, only: Option<VolumeId>) -> Vec<v1::Snapshot> {
+pub(super) fn cold_snapshot_views(state: &MetaState, only: Option<VolumeId>) -> Vec<v1::Snapshot> {
     let mut views = Vec::new();
     for (id, volume) in state.volumes().iter().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
         let listed = state.backups().cold_snapshots(*id).unwrap_or_default();

@@ -1,20 +1,37 @@
 //! The calls about the settings of the read caches.
 
-use crate::features::backups::context::{Context, Result};
-use crate::features::backups::plan::Plan;
+use super::Leader;
+use crate::core::calls::call::{Call, Reply, Result};
+use crate::features::backups::context::BackupContext;
+use crate::features::backups::plan::{Plan, commit_once};
+use crate::registry::Context;
 use errors::{ErrorCode, Failure};
 use schema::tiers::cache::{Secret, Settings};
 use schema::v1::{self, EventKind};
 
-fn current(cx: &Context) -> Settings {
+fn current(cx: &BackupContext) -> Settings {
     cx.records.value("").unwrap_or_default()
 }
 
-pub fn show_cache(cx: &Context, _: v1::ListRequest) -> Result<v1::CacheConfig> {
+pub fn show_cache(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::CacheConfig> {
     Ok(current(cx).to_api())
 }
 
-pub fn set_cache<'a>(cx: &'a Context, request: v1::SetCacheRequest) -> Result<Plan<'a>> {
+pub fn set_cache(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::SetCacheRequest,
+) -> Result<Reply<v1::Accepted>> {
+    commit_once(cx, call, |cx| plan_settings(cx, request, call.inputs.random))
+}
+
+/// `new_key` encrypts the entries in Redis, unless they already have a key.
+fn plan_settings<'a>(
+    cx: &'a BackupContext,
+    request: v1::SetCacheRequest,
+    new_key: [u8; 32],
+) -> Result<Plan<'a>> {
     let old = current(cx);
     let has_hosts = !request.redis_hosts.is_empty();
     let new = Settings {
@@ -40,11 +57,11 @@ pub fn set_cache<'a>(cx: &'a Context, request: v1::SetCacheRequest) -> Result<Pl
     if new.redis_hosts.is_empty() {
         return Ok(plan.delete::<Secret>(""));
     }
-    let old = cx.records.value("").unwrap_or(Secret::new(cx.inputs.random));
+    let old = cx.records.value("").unwrap_or(Secret::new(new_key));
     Ok(plan.put("", &Secret { redis_password: request.redis_password.unwrap_or(old.redis_password), ..old }))
 }
 
-pub fn clear_cache<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>> {
+pub fn clear_cache<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Plan<'a>> {
     let mut settings = current(cx);
     settings.clear();
     Ok(Plan::new(cx)

@@ -1,24 +1,60 @@
-//! The calls about tiers.
+//! Registers the calls in `tiers.proto`, and handles those about the tiers themselves.
 
+use super::{Leader, cache, lifecycle, standbys};
+use crate::core::calls::call::{Call, Reply, Result};
+use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
-use crate::core::placement::pools::PoolRequest;
-use crate::features::backups::context::{Context, Result, invalid};
-use crate::features::backups::plan::Plan;
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::command::Op;
+use crate::core::sessions::in_use::Part;
+use crate::features::backups::calls::{register_plan, register_read};
+use crate::features::backups::context::{BackupContext, invalid};
+use crate::features::backups::plan::{Plan, find_receipt, never_cached};
+use crate::registry::{Context, Registry, View};
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use schema::backups::{Record, RepositoryConfig, Task, TaskState, Work};
+use schema::refusal::AdminRefusal;
 use schema::roles::privileges::ERASE;
+use schema::rpc;
 use schema::tiers::{AgeReset, ColdState, ColdVolume, Tier, TierConfig, TierWork};
 use schema::v1::{self, EventKind};
 
 /// For how long a provisioner cannot repeat a recall that has failed. Each attempt may download the whole volume.
 const RECALL_BACKOFF_MS: u64 = 15 * 60_000;
 
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    register_read!(registry, rpc::ListTiers, list_tiers);
+    register_read!(registry, rpc::ListVolumeTiers, list_volume_tiers);
+    register_plan!(registry, rpc::SetTier, set_tier);
+    register_plan!(registry, rpc::UnsetTier, unset_tier);
+    registry.change(rpc::MoveToTier, move_to_tier, report_move).sees_dry_run();
+    register_plan!(registry, rpc::RecallVolume, recall_volume);
+
+    register_read!(registry, rpc::ListStandbys, standbys::list_standbys);
+    registry.change(rpc::AddStandbys, standbys::add_standbys, never_cached).sees_dry_run();
+    register_plan!(registry, rpc::SyncStandbys, standbys::sync_standbys);
+    register_plan!(registry, rpc::PromoteStandbys, standbys::promote_standbys);
+    register_plan!(registry, rpc::RemoveStandbys, standbys::remove_standbys);
+
+    register_read!(registry, rpc::ListLifecycleRules, lifecycle::list_lifecycle_rules);
+    register_read!(registry, rpc::PlanLifecycle, lifecycle::plan_lifecycle);
+    register_plan!(registry, rpc::SetLifecycleRule, lifecycle::set_lifecycle_rule);
+    register_plan!(registry, rpc::EnableLifecycleRule, lifecycle::enable_lifecycle_rule);
+    register_plan!(registry, rpc::DeleteLifecycleRule, lifecycle::delete_lifecycle_rule);
+    register_plan!(registry, rpc::RunLifecycle, lifecycle::run_lifecycle);
+    registry.change(rpc::DeleteByRule, lifecycle::delete_by_rule, finish::done).sees_dry_run();
+
+    register_read!(registry, rpc::ShowCache, cache::show_cache);
+    registry.change(rpc::SetCache, cache::set_cache, never_cached).sees_dry_run();
+    register_plan!(registry, rpc::ClearCache, cache::clear_cache);
+}
+
 fn tier_of(level: v1::TierLevel) -> Result<Tier> {
     Tier::from_api(level).ok_or_else(|| invalid("the request names no tier", "choose hot, warm or cold"))
 }
 
-pub fn list_tiers(cx: &Context, _: v1::ListRequest) -> Result<v1::Tiers> {
+fn list_tiers(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Tiers> {
     let inventory = cx.inventory();
     let describe = |tier: Tier| {
         let config = inventory.config(tier)?;
@@ -36,7 +72,7 @@ pub fn list_tiers(cx: &Context, _: v1::ListRequest) -> Result<v1::Tiers> {
     Ok(v1::Tiers { tiers: Tier::ALL.into_iter().filter_map(describe).collect() })
 }
 
-pub fn list_volume_tiers(cx: &Context, request: v1::ListByVolumeRequest) -> Result<v1::VolumeTiers> {
+fn list_volume_tiers(cx: &BackupContext, request: v1::ListByVolumeRequest) -> Result<v1::VolumeTiers> {
     let only = request.volume.map(|name| find_volume(cx.state, &name)).transpose()?;
     let inventory = cx.inventory();
     let describe = |volume: &v1::VolumeSummary| {
@@ -59,7 +95,7 @@ pub fn list_volume_tiers(cx: &Context, request: v1::ListByVolumeRequest) -> Resu
     Ok(v1::VolumeTiers { volumes: volumes.map(describe).collect() })
 }
 
-pub fn set_tier<'a>(cx: &'a Context, request: v1::SetTierRequest) -> Result<Plan<'a>> {
+fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Plan<'a>> {
     let tier = tier_of(request.tier())?;
     let kind = tier.location_kind();
     let old = cx.records.value::<TierConfig>(tier.as_str()).unwrap_or_default();
@@ -101,23 +137,61 @@ pub fn set_tier<'a>(cx: &'a Context, request: v1::SetTierRequest) -> Result<Plan
         .report(EventKind::LifecycleTierSet, message))
 }
 
-pub fn unset_tier<'a>(cx: &'a Context, request: v1::UnsetTierRequest) -> Result<Plan<'a>> {
+fn unset_tier<'a>(cx: &'a BackupContext, request: v1::UnsetTierRequest) -> Result<Plan<'a>> {
     let tier = tier_of(request.tier())?;
     Ok(Plan::new(cx)
         .delete::<TierConfig>(tier.as_str())
         .report(EventKind::LifecycleTierSet, format!("Unset the {tier} tier")))
 }
 
-fn needs_recall(cx: &Context, volume: VolumeId) -> bool {
+fn needs_recall(cx: &BackupContext, volume: VolumeId) -> bool {
     cx.records.find::<ColdVolume>(&volume.0.to_string()).is_some_and(|cold| cold.state != ColdState::Recalled)
 }
 
-/// If the plan starts no job, the I/O layer must then move the volume to the tier's pool.
-pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Result<Plan<'a>> {
+/// A move into or out of the cold tier is a task, which the plan starts. A move between two pools is the same job as
+/// for `MoveVolume`, and so needs a second command after the plan.
+fn move_to_tier(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::MoveToTierRequest,
+) -> Result<Reply<v1::Accepted>> {
     let tier = tier_of(request.tier())?;
     let name = request.name;
+    match find_receipt(cx.state, call) {
+        None => {
+            let id = find_volume(cx.state, &name)?;
+            if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[id], Part::Whole) {
+                return Ok(Reply::Wait(until));
+            }
+            let cx = &BackupContext::checked(cx.core, cx.state, call)?;
+            plan_tier_change(cx, id, name, tier)?.into_reply(call)
+        }
+        Some(accepted) if accepted.jobs.is_empty() => {
+            let id = find_volume(cx.state, &name)?;
+            let cx = &BackupContext::checked(cx.core, cx.state, call)?;
+            let config =
+                cx.records.value::<TierConfig>(tier.as_str()).ok_or(AdminRefusal::Changed { name })?;
+            move_to_pool(cx, id, config.location).map(Reply::Propose)
+        }
+        Some(accepted) => Ok(Reply::Now(accepted)),
+    }
+}
+
+/// Adds the job of a move between two pools to the plan's response.
+fn report_move(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Accepted>> {
+    // The cached result of the move can outlast the receipt.
+    let mut accepted = find_receipt(view.state, call).unwrap_or_default();
+    accepted.jobs.extend(finish::started_job(view, call, output)?.map(|job| job.id));
+    Ok(Some(accepted))
+}
+
+fn move_to_pool(cx: &BackupContext, id: VolumeId, pool: String) -> Result<Op> {
+    cx.core.plan_move(cx.state, id, Some(pool), None, None, cx.volume(id).used)
+}
+
+fn plan_tier_change<'a>(cx: &'a BackupContext, id: VolumeId, name: String, tier: Tier) -> Result<Plan<'a>> {
     let inventory = cx.inventory();
-    let id = find_volume(cx.state, &name)?;
     let (current, bytes) = inventory.placement(&cx.volume(id));
     let config = inventory
         .config(tier)
@@ -142,31 +216,32 @@ pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Resu
         })]));
     }
     let message = format!("Moving volume {name} to the {tier} tier (pool {pool})");
-    let used = cx.inputs.used.get(&id).copied();
-    cx.service.pool_request(
-        cx.state,
-        PoolRequest::Move { name, pool: Some(pool), domain: None, zones: None, used },
-    )?;
+    // A move that does not fit into the pool must leave no event, and must not pass a dry run.
+    move_to_pool(cx, id, pool)?;
     // Otherwise a rule could move the volume back within the hour.
     Ok(plan.put(&id.0.to_string(), &AgeReset(cx.now_ms)).report(EventKind::LifecycleMoved, message))
 }
 
-pub fn recall_volume<'a>(cx: &'a Context, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {
+fn recall_volume<'a>(cx: &'a BackupContext, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {
     let v1::RecallVolumeRequest { name: volume, abandon, skip_damaged, .. } = request;
+    // These options give up the volume's cold data, or some of its snapshots.
+    if abandon || skip_damaged {
+        cx.require(ERASE)?;
+    }
     let id = find_volume(cx.state, &volume)?;
     if !needs_recall(cx, id) {
         return Err(Failure::new(ErrorCode::NOT_COLD, format!("volume {volume} is not cold"))
             .fix("blockctl tier list --volumes")
             .into());
     }
-    if cx.require(ERASE).is_err() {
+    if cx.is_provisioner() {
         return recall_for_provisioner(cx, id, volume);
     }
     Ok(Plan::new(cx).start([Work::Tier(TierWork::Recall { volume, tier: None, abandon, skip_damaged })]))
 }
 
 /// A provisioner repeats its request until the volume is back, and no person looks at the situation first.
-fn recall_for_provisioner<'a>(cx: &'a Context, id: VolumeId, volume: String) -> Result<Plan<'a>> {
+fn recall_for_provisioner<'a>(cx: &'a BackupContext, id: VolumeId, volume: String) -> Result<Plan<'a>> {
     let refusal = Failure::new(ErrorCode::VOLUME_HELD, format!("volume {volume} cannot be recalled now"))
         .fix(format!("blockctl volume move --recall {volume}"));
     let is_recall =

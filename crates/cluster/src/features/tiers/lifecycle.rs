@@ -1,10 +1,13 @@
 //! The calls about lifecycle rules, and their hourly run.
 
+use super::Leader;
+use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::command::Op;
 use crate::core::sessions::in_use::Part;
-use crate::features::backups::context::{Context, Result, check_name};
+use crate::features::backups::context::{BackupContext, check_name};
 use crate::features::backups::plan::Plan;
 use crate::features::snapshots::status::snapshot_views;
+use crate::registry::Context;
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use schedule::calendar::HOUR;
@@ -13,7 +16,7 @@ use schema::tiers::plan::{Inventory, Step};
 use schema::tiers::{Action, LifecycleStatus, Rule, Tier, TierWork};
 use schema::v1::{self, EventKind};
 
-fn find(cx: &Context, name: &str) -> Result<Stored<Rule>> {
+fn find(cx: &BackupContext, name: &str) -> Result<Stored<Rule>> {
     let missing = || {
         Failure::new(ErrorCode::NOT_FOUND, format!("No such rule: {name}"))
             .fix("blockctl lifecycle rule list")
@@ -21,7 +24,7 @@ fn find(cx: &Context, name: &str) -> Result<Stored<Rule>> {
     Ok(cx.records.get(name).ok_or_else(missing)?)
 }
 
-fn enabled(cx: &Context) -> Vec<Stored<Rule>> {
+fn enabled(cx: &BackupContext) -> Vec<Stored<Rule>> {
     cx.records
         .all::<Rule>()
         .into_iter()
@@ -29,13 +32,16 @@ fn enabled(cx: &Context) -> Vec<Stored<Rule>> {
         .collect()
 }
 
-pub fn list_lifecycle_rules(cx: &Context, _: v1::ListRequest) -> Result<v1::LifecycleRules> {
+pub fn list_lifecycle_rules(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::LifecycleRules> {
     Ok(v1::LifecycleRules {
         rules: cx.records.named::<Rule>().map(|(name, rule)| rule.to_api(name)).collect(),
     })
 }
 
-pub fn set_lifecycle_rule<'a>(cx: &'a Context, request: v1::SetLifecycleRuleRequest) -> Result<Plan<'a>> {
+pub fn set_lifecycle_rule<'a>(
+    cx: &'a BackupContext,
+    request: v1::SetLifecycleRuleRequest,
+) -> Result<Plan<'a>> {
     let message = request.rule.unwrap_or_default();
     let name = &message.name;
     check_name(name)?;
@@ -54,7 +60,7 @@ pub fn set_lifecycle_rule<'a>(cx: &'a Context, request: v1::SetLifecycleRuleRequ
 }
 
 pub fn enable_lifecycle_rule<'a>(
-    cx: &'a Context,
+    cx: &'a BackupContext,
     request: v1::EnableLifecycleRuleRequest,
 ) -> Result<Plan<'a>> {
     let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
@@ -63,7 +69,7 @@ pub fn enable_lifecycle_rule<'a>(
     Ok(Plan::new(cx).put(&name, &rule).report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
 }
 
-pub fn delete_lifecycle_rule<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn delete_lifecycle_rule<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = find(cx, &request.name)?.name;
     Ok(Plan::new(cx)
         .delete::<Rule>(&name)
@@ -71,11 +77,11 @@ pub fn delete_lifecycle_rule<'a>(cx: &'a Context, request: v1::NameRequest) -> R
 }
 
 /// Returns why a step must not be taken now.
-fn obstacle(cx: &Context, step: &Step) -> Option<String> {
+fn obstacle(cx: &BackupContext, step: &Step) -> Option<String> {
     match step.action {
         _ if step.obstacle.is_some() => step.obstacle.clone(),
-        _ if cx.state.is_paused() => Some("the metadata was restored; see blockctl recovery review".into()),
-        _ if !cx.service.clock_is_trusted(cx.state) => {
+        _ if cx.records.is_paused() => Some("the metadata was restored; see blockctl recovery review".into()),
+        _ if !cx.core.clock_is_trusted(cx.state) => {
             Some("the nodes have not confirmed the leader's clock".into())
         }
         _ if !cx.state.is_clock_steady(cx.now_ms) => Some("the clock has jumped within the last hour".into()),
@@ -92,7 +98,7 @@ fn obstacle(cx: &Context, step: &Step) -> Option<String> {
     }
 }
 
-pub fn plan_lifecycle(cx: &Context, request: v1::PlanLifecycleRequest) -> Result<v1::LifecyclePlan> {
+pub fn plan_lifecycle(cx: &BackupContext, request: v1::PlanLifecycleRequest) -> Result<v1::LifecyclePlan> {
     let rules = match &request.rule {
         Some(name) => vec![find(cx, name)?],
         None => enabled(cx),
@@ -106,12 +112,18 @@ pub fn plan_lifecycle(cx: &Context, request: v1::PlanLifecycleRequest) -> Result
     Ok(v1::LifecyclePlan { steps: steps.collect() })
 }
 
-pub fn run_lifecycle<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>> {
+pub fn run_lifecycle<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Plan<'a>> {
     Ok(Plan::new(cx).start([Work::Tier(TierWork::Lifecycle)]))
 }
 
 /// Deletes an object if the rule asks for that now. The daemon's plan may be old, and the name may have been reused.
-pub fn delete_by_rule<'a>(cx: &'a Context, request: v1::DeleteByRuleRequest) -> Result<Plan<'a>> {
+pub fn delete_by_rule(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::DeleteByRuleRequest,
+) -> Result<Reply<v1::Accepted>> {
+    let cx = &BackupContext::checked(cx.core, cx.state, call)?;
     let v1::DeleteByRuleRequest { rule, object, .. } = request;
     let volume =
         crate::core::calls::lookup::find_volume(cx.state, object.split('@').next().unwrap_or_default())?;
@@ -126,17 +138,19 @@ pub fn delete_by_rule<'a>(cx: &'a Context, request: v1::DeleteByRuleRequest) -> 
         is_enabled && step.object() == object && step.action == Action::Delete && obstacle(cx, step).is_none()
     };
     let changed = || schema::refusal::AdminRefusal::Changed { name: object.clone() };
-    Ok(Plan::new(cx).replace_with(match steps.into_iter().find(is_due).ok_or_else(changed)?.snapshot {
+    let op = match steps.into_iter().find(is_due).ok_or_else(changed)?.snapshot {
         None => Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false },
         Some(name) => {
             let ((branch, generation), _) = cx.state.snapshot_named(volume, &name).ok_or_else(changed)?;
             Op::SnapshotDelete { branch, generation, name }
         }
-    }))
+    };
+    // As a plan, the deletion waits for a change of the rule that is in flight, and is then decided again.
+    Ok(Reply::Plan(op))
 }
 
 /// Evaluates the rules every hour, and starts a run if they may have something to do.
-pub fn due<'a>(cx: &'a Context) -> Option<Plan<'a>> {
+pub fn due<'a>(cx: &'a BackupContext) -> Option<Plan<'a>> {
     let mut rules = enabled(cx);
     // A changed rule waits for an hour, in which its author can try it with a dry run.
     let changed_ms = rules.iter().map(|rule| rule.value.changed_ms).max()?;

@@ -1,15 +1,19 @@
 //! The calls about standbys.
 
+use super::Leader;
+use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::lookup::find_volume;
-use crate::features::backups::context::{Context, Result, invalid};
-use crate::features::backups::plan::Plan;
+use crate::core::sessions::in_use::Part;
+use crate::features::backups::context::{BackupContext, invalid};
+use crate::features::backups::plan::{Plan, find_receipt};
+use crate::registry::Context;
 use errors::{ErrorCode, Failure};
 use schema::backups::{Record, Records, RepositoryConfig, Stored, Task, Work, matches_pattern};
 use schema::tiers::{Standby, StandbySource, TierWork, is_pattern};
 use schema::v1::{self, EventKind};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub fn list_standbys(cx: &Context, _: v1::ListRequest) -> Result<v1::Standbys> {
+pub fn list_standbys(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Standbys> {
     let standbys = cx.records.named::<Standby>().map(|(volume, standby)| {
         let point = standby.point.as_ref();
         v1::Standby {
@@ -49,7 +53,24 @@ fn check_names(names: &[String]) -> Result<()> {
     Ok(())
 }
 
-pub fn add_standbys<'a>(cx: &'a Context, request: v1::AddStandbysRequest) -> Result<Plan<'a>> {
+pub fn add_standbys(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::AddStandbysRequest,
+) -> Result<Reply<v1::Accepted>> {
+    if let Some(accepted) = find_receipt(cx.state, call) {
+        return Ok(Reply::Now(accepted));
+    }
+    let replaced = Vec::from_iter(request.replace.iter().filter_map(|name| find_volume(cx.state, name).ok()));
+    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &replaced, Part::Contents) {
+        return Ok(Reply::Wait(until));
+    }
+    let cx = &BackupContext::checked(cx.core, cx.state, call)?;
+    plan_standbys(cx, request)?.into_reply(call)
+}
+
+fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> Result<Plan<'a>> {
     check_names(&request.names)?;
     for pattern in &request.names {
         schema::backups::check_pattern(pattern, false)
@@ -140,7 +161,7 @@ fn by_repository(standbys: &[Stored<Standby>]) -> BTreeMap<String, Vec<String>> 
     names
 }
 
-pub fn sync_standbys<'a>(cx: &'a Context, request: v1::StandbysRequest) -> Result<Plan<'a>> {
+pub fn sync_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Plan<'a>> {
     let selected = select(cx.records, &request.names)?;
     let mut standbys = cx.records.all::<Standby>();
     let group =
@@ -154,7 +175,7 @@ pub fn sync_standbys<'a>(cx: &'a Context, request: v1::StandbysRequest) -> Resul
 }
 
 /// Cancels the updates of these standbys, which may be waiting for a repository that is unreachable.
-fn cancel_updates<'a>(cx: &'a Context, standbys: &[Stored<Standby>]) -> Plan<'a> {
+fn cancel_updates<'a>(cx: &'a BackupContext, standbys: &[Stored<Standby>]) -> Plan<'a> {
     let is_update = |task: &&Task| match &task.work {
         Work::Tier(TierWork::Sync { volumes, .. } | TierWork::Promote { volumes, offline: false, .. }) => {
             standbys.iter().any(|standby| volumes.contains(&standby.name))
@@ -164,7 +185,7 @@ fn cancel_updates<'a>(cx: &'a Context, standbys: &[Stored<Standby>]) -> Plan<'a>
     cx.records.pending_tasks().filter(is_update).fold(Plan::new(cx), Plan::cancel)
 }
 
-pub fn promote_standbys<'a>(cx: &'a Context, request: v1::PromoteStandbysRequest) -> Result<Plan<'a>> {
+pub fn promote_standbys<'a>(cx: &'a BackupContext, request: v1::PromoteStandbysRequest) -> Result<Plan<'a>> {
     let v1::PromoteStandbysRequest { names, offline, latest, .. } = request;
     if offline && latest {
         return Err(invalid("an offline promotion cannot fetch the latest backups", "choose one of the two"));
@@ -176,7 +197,7 @@ pub fn promote_standbys<'a>(cx: &'a Context, request: v1::PromoteStandbysRequest
     Ok(plan.start(by_repository(&standbys).into_iter().map(promote)))
 }
 
-pub fn remove_standbys<'a>(cx: &'a Context, request: v1::StandbysRequest) -> Result<Plan<'a>> {
+pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Plan<'a>> {
     check_names(&request.names)?;
     let mut sources = cx.records.all::<StandbySource>();
     let mut removed = Vec::new();

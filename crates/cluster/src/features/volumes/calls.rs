@@ -1,105 +1,287 @@
-//! Handles the requests to create, resize, reconnect and flatten volumes.
+//! The handlers of the calls in `volumes.proto`. Those for clones and for the trash are in their own folders.
 
+use super::Leader;
+use super::settings::{Update, chunk_shift, class_of_new, config_of_new};
+use super::status::{condition_holds, note_suspect_drives, volume_lines, volume_view};
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::rows::Class;
-use crate::core::calls::admin::ShrinkOptions;
-use crate::core::calls::lookup::find_volume;
+use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty};
+use crate::core::calls::finish;
+use crate::core::calls::lookup::{find_node, find_volume};
+use crate::core::calls::scope::changes_readers;
+use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::{Op, Plan};
-use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
-use crate::features::projects::{self, Config, Contents};
-use crate::service::Service;
-use crate::state::MetaState;
+use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size, check_volume_name};
+use crate::core::placement::pools::PoolRefusal;
+use crate::core::sessions::in_use::Part;
+use crate::features::projects::Contents;
+use crate::features::{projects, rewind};
+use crate::registry::{Context, Registry, View};
+use errors::{ErrorCode, Failure};
 use proto::control::WatchUpdate;
 use proto::{Geometry, NodeId};
+use schema::placement::FailureDomain;
 use schema::refusal::AdminRefusal;
+use schema::roles::privileges::{CHANGE_PROJECT, ERASE, FORCE, SHRINK};
+use schema::{rpc, v1};
 
-impl Service {
-    pub(crate) fn create(
-        &self,
-        state: &MetaState,
-        name: String,
-        geometry: Geometry,
-        class: Class,
-        prefer: Option<NodeId>,
-        config: &Config,
-    ) -> Result<Op, AdminRefusal> {
-        state.check_new_name(&name)?;
-        check_size(geometry.size)?;
-        check_chunk_shift(geometry.chunk_shift)?;
-        check_copies(class.copies, class.min_in_sync)?;
-        let resolved = state.resolve_new(&name, config, Some(class), None)?;
-        let geometry = Geometry {
-            chunk_shift: resolved.chunk_shift(config).unwrap_or(geometry.chunk_shift),
-            ..geometry
-        };
-        // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
-        // duplicate requests.
-        let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
-            Plan::default()
-        } else {
-            self.plan(
-                state,
-                resolved.class,
-                geometry.chunks(),
-                geometry.chunk_shift,
-                prefer,
-                &state.new_destination(&name, &resolved),
-            )?
-        };
-        let contents = Contents::Empty { chunk_shift: geometry.chunk_shift };
-        Ok(projects::calls::creation(state, name, geometry.size, contents, plan, resolved))
-    }
-
-    pub(crate) fn grow(&self, state: &MetaState, name: &str, by: u64) -> Result<Op, AdminRefusal> {
-        let branch = state.volumes()[&find_volume(state, name)?].branch;
-        self.resize(state, name, state.branches()[&branch].geometry.size.saturating_add(by), None)
-    }
-
-    pub(crate) fn resize(
-        &self,
-        state: &MetaState,
-        name: &str,
-        size: u64,
-        shrink: Option<ShrinkOptions>,
-    ) -> Result<Op, AdminRefusal> {
-        check_size(size)?;
-        let volume = find_volume(state, name)?;
-        let branch = state.volumes()[&volume].branch;
-        let row = &state.branches()[&branch];
-        let from = row.geometry.size;
-        if let Some(ShrinkOptions { discard }) = shrink.filter(|_| size < from) {
-            return Ok(Op::VolumeShrink { volume, branch, from, to: size, discard });
-        }
-        let geometry = Geometry { size, ..row.geometry };
-        let existing = state.chunks(branch).map_or(0, Chunks::count);
-        let added = geometry.chunks().saturating_sub(existing);
-        let plan = match added {
-            0 => Plan::default(),
-            n => {
-                let class = Class { min_in_sync: row.min_in_force, ..row.class };
-                self.plan(state, class, n, geometry.chunk_shift, None, &state.destination(volume))?
-            }
-        };
-        Ok(Op::VolumeResize { volume, from, to: size, plan })
-    }
-
-    /// Tells the guest's node to make its clients reconnect. Returns true if that was sent or there is no
-    /// guest, and false if the session does not know the current size yet or its node is not watching.
-    pub(crate) fn reconnect(&mut self, state: &MetaState, name: &str) -> Result<bool, AdminRefusal> {
-        let volume = find_volume(state, name)?;
-        let branch = state.volumes()[&volume].branch;
-        let row = &state.branches()[&branch];
-        let Some(session) = row.guest() else { return Ok(true) };
-        let size_known = self.session_status(branch, row).is_some_and(|s| s.size == row.geometry.size);
-        if !size_known || !self.watch.is_watched(session.node) {
-            return Ok(false);
-        }
-        self.push(session.node, WatchUpdate::Reconnect { branch });
-        Ok(true)
-    }
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    registry.change(rpc::CreateVolume, create, finish::created).issues_numbers().sees_dry_run();
+    registry.read(rpc::ListVolumes, list);
+    registry.read(rpc::ShowVolume, show);
+    registry.read(rpc::WaitVolume, check_state);
+    registry.change(rpc::ResizeVolume, resize, resized).issues_numbers();
+    registry.change(rpc::RenameVolume, rename, finish::done);
+    registry.change(rpc::SetVolume, set, finish::done);
+    registry.change(rpc::MoveVolume, relocate, finish::drain);
+    registry.change(rpc::FlattenVolume, flatten, finish::job);
+    registry.change(rpc::MigrateVolume, migrate, migration_permitted);
+    registry.act(rpc::ReconnectVolume, reconnect);
+    registry.act(rpc::ReserveSpace, reserve);
+    registry.act(rpc::MeasureVolume, measure);
 }
 
-pub(crate) fn flatten(state: &MetaState, name: &str) -> Result<Op, AdminRefusal> {
-    let volume = find_volume(state, name)?;
-    Ok(Op::Flatten { volume, branch: state.volumes()[&volume].branch })
+fn create(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::CreateVolumeRequest,
+) -> Result<Reply<v1::VolumeCreated>> {
+    let state = cx.state;
+    let requested_shift = chunk_shift(request.chunk_bytes)?;
+    let class = class_of_new(&request)?;
+    let config = config_of_new(state, call, &request)?;
+    let v1::CreateVolumeRequest { name, size, near, .. } = request;
+    projects::check_new_name(state, &name)?;
+    check_size(size)?;
+    check_chunk_shift(requested_shift)?;
+    check_copies(class.copies, class.min_in_sync)?;
+
+    let resolved = projects::resolve_new(state, &name, &config, Some(class), None)?;
+    let chunk_shift = resolved.chunk_shift(&config).unwrap_or(requested_shift);
+    // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
+    // duplicate requests.
+    let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
+        Plan::default()
+    } else {
+        let chunks = Geometry { size, chunk_shift }.chunks();
+        let prefer = (near != 0).then_some(NodeId(near));
+        let destination = state.new_destination(&name, &resolved);
+        cx.core.plan(state, resolved.class, chunks, chunk_shift, prefer, &destination)?
+    };
+    let contents = Contents::Empty { chunk_shift };
+    Ok(Reply::Propose(projects::creation(state, name, size, contents, plan, resolved)))
+}
+
+fn list(view: &View, call: &Call, _: v1::ListVolumesRequest) -> Result<v1::Volumes> {
+    let mut volumes = volume_lines(view);
+    volumes.retain(|volume| call.sees(view.state, &volume.name));
+    Ok(v1::Volumes { volumes })
+}
+
+/// metad adds the used space and the chunks.
+fn show(view: &View, call: &Call, request: v1::ShowVolumeRequest) -> Result<v1::VolumeDetail> {
+    let mut volume = volume_view(view, find_volume(view.state, &request.name)?);
+    note_suspect_drives(view, &mut volume);
+    call.hide([&mut volume.parent]);
+    if let Some(history) = &mut volume.rewind {
+        history.members.retain(|name| call.sees(view.state, name));
+    }
+    Ok(v1::VolumeDetail { volume: Some(volume), chunks: Vec::new() })
+}
+
+/// Responds at once. metad repeats the call until the request's timeout.
+fn check_state(view: &View, _: &Call, request: v1::WaitVolumeRequest) -> Result<v1::ConditionResponse> {
+    if request.state() == v1::WaitFor::Unspecified {
+        return Err(Failure::new(ErrorCode::UNKNOWN_VOLUME_STATE, "unknown volume state")
+            .cause("the valid states are ready, healthy, attached, detached and deleted")
+            .fix(format!("blockctl volume wait {} --state healthy", request.name))
+            .into());
+    }
+    Ok(v1::ConditionResponse { reached: condition_holds(view, &request.name, request.state())? })
+}
+
+fn resize(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::ResizeVolumeRequest,
+) -> Result<Reply<v1::VolumeResized>> {
+    let state = cx.state;
+    let may_shrink = request.shrink && !request.relative;
+    if may_shrink {
+        if request.discard {
+            call.require(ERASE)?;
+        }
+        call.require(SHRINK)?;
+    }
+    let volume = find_volume(state, &request.name)?;
+    let branch = state.volumes()[&volume].branch;
+    let row = &state.branches()[&branch];
+    let from = row.geometry.size;
+    let to = if request.relative { from.saturating_add(request.size) } else { request.size };
+    check_size(to)?;
+    if may_shrink && to < from {
+        if let Some(until) = cx.core.wait_for_guests(state, call, &[volume], Part::Contents) {
+            return Ok(Reply::Wait(until));
+        }
+        return Ok(Reply::Propose(Op::VolumeShrink { volume, branch, from, to, discard: request.discard }));
+    }
+    // Chunks that remain from before a shrink are reused.
+    let existing = state.chunks(branch).map_or(0, Chunks::count);
+    let geometry = Geometry { size: to, ..row.geometry };
+    let plan = match geometry.chunks().saturating_sub(existing) {
+        0 => Plan::default(),
+        added => {
+            let class = Class { min_in_sync: row.min_in_force, ..row.class };
+            cx.core.plan(state, class, added, geometry.chunk_shift, None, &state.destination(volume))?
+        }
+    };
+    Ok(Reply::Propose(Op::VolumeResize { volume, from, to, plan }))
+}
+
+fn resized(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::VolumeResized>> {
+    Ok(Some(v1::VolumeResized { job: finish::started_job(view, call, output)? }))
+}
+
+fn rename(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::RenameVolumeRequest,
+) -> Result<Reply<v1::Done>> {
+    let v1::RenameVolumeRequest { name: from, to, .. } = request;
+    let changes_project = changes_readers(&from, &to);
+    if changes_project {
+        call.require(CHANGE_PROJECT)?;
+    }
+    check_volume_name(&to)?;
+    let volume = find_volume(cx.state, &from)?;
+    // The volume may have inherited its rewind window from the project that it leaves.
+    if changes_project && rewind::rewind_window_ms(cx.state, volume) > 0 {
+        call.require_fresh_login()?;
+    }
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Contents) {
+        return Ok(Reply::Wait(until));
+    }
+    Ok(Reply::Propose(Op::VolumeRename { volume, from, to }))
+}
+
+fn set(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::SetVolumeRequest,
+) -> Result<Reply<v1::Done>> {
+    let update = Update::parse(call, &request)?;
+    let volume = find_volume(cx.state, &request.name)?;
+    update.authorize(cx.state, call, volume)?;
+    if let Some(copies) = update.copies() {
+        cx.core.reserve_for_copies(cx.state, call.token, volume, copies)?;
+    }
+    Ok(Reply::Propose(update.into_command(volume)))
+}
+
+fn relocate(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::MoveVolumeRequest,
+) -> Result<Reply<v1::DrainResponse>> {
+    if request.all_zones && !request.zones.is_empty() {
+        return Err(invalid("give either zones or all_zones"));
+    }
+    let domain = match v1::FailureDomain::try_from(request.failure_domain) {
+        Ok(v1::FailureDomain::Unspecified) => None,
+        Ok(v1::FailureDomain::Node) => Some(FailureDomain::Node),
+        Ok(v1::FailureDomain::Zone) => Some(FailureDomain::Zone),
+        Err(_) => return Err(PoolRefusal::BadDomain { word: "unknown".into() }.into()),
+    };
+    // An empty set allows all zones, whereas `None` keeps the volume's zones.
+    let sets_zones = request.all_zones || !request.zones.is_empty();
+    let zones = sets_zones.then(|| request.zones.into_iter().collect());
+    let volume = find_volume(cx.state, &request.name)?;
+    let used = call.inputs.used.get(&volume).copied();
+    cx.core.plan_move(cx.state, volume, non_empty(request.pool), domain, zones, used).map(Reply::Propose)
+}
+
+fn flatten(
+    _: &mut Leader,
+    cx: &mut Context,
+    _: &Call,
+    request: v1::FlattenVolumeRequest,
+) -> Result<Reply<v1::Job>> {
+    let volume = find_volume(cx.state, &request.name)?;
+    Ok(Reply::Propose(Op::Flatten { volume, branch: cx.state.volumes()[&volume].branch }))
+}
+
+fn migrate(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::MigrateVolumeRequest,
+) -> Result<Reply<v1::ConditionResponse>> {
+    let force = non_empty(request.force);
+    if force.is_some() {
+        call.require(FORCE)?;
+    }
+    let to = non_empty(request.to).map(|node| find_node(cx.state, &node)).transpose()?;
+    Ok(Reply::Propose(Op::Migrate { volume: find_volume(cx.state, &request.name)?, to, force }))
+}
+
+fn migration_permitted(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::ConditionResponse>> {
+    let AdminResponse::ConditionMet(reached) = *output else { return Err(AdminRefusal::OutcomeUnknown) };
+    Ok(Some(v1::ConditionResponse { reached }))
+}
+
+/// Tells the guest's node to make its clients reconnect. The response is true if that was sent or there is no
+/// guest, and false if the session does not know the current size yet or its node is not watching.
+fn reconnect(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::ReconnectVolumeRequest,
+) -> Result<Reply<v1::ConditionResponse>> {
+    let state = cx.state;
+    let branch = state.volumes()[&find_volume(state, &request.name)?].branch;
+    let row = &state.branches()[&branch];
+    let Some(session) = row.guest() else { return Ok(Reply::Now(v1::ConditionResponse { reached: true })) };
+    let knows_size =
+        cx.core.session_status(branch, row).is_some_and(|status| status.size == row.geometry.size);
+    let reached = knows_size && cx.core.watch.is_watched(session.node);
+    if reached && !call.is_dry_run {
+        cx.core.push(session.node, WatchUpdate::Reconnect { branch });
+    }
+    Ok(Reply::Now(v1::ConditionResponse { reached }))
+}
+
+fn reserve(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::ReserveSpaceRequest,
+) -> Result<Reply<v1::Done>> {
+    let volume = find_volume(cx.state, &request.name)?;
+    cx.core.reserve_for_writer(cx.state, call.token, volume, request.remaining_bytes)?;
+    Ok(Reply::Now(v1::Done {}))
+}
+
+fn measure(
+    leader: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::MeasureVolumeRequest,
+) -> Result<Reply<v1::VolumeSpace>> {
+    // Without an ID, each poll would start another measurement.
+    if call.request.id().is_none() {
+        return Err(invalid("a request id is required"));
+    }
+    let volume = find_volume(cx.state, &request.name)?;
+    if call.is_dry_run {
+        return Ok(Reply::DryRunPassed);
+    }
+    let mut space = leader.spaces.poll(cx, volume, call.stable_id);
+    call.hide([&mut space.parent]);
+    call.hide(space.snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
+    Ok(Reply::Now(space))
 }

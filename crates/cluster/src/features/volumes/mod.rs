@@ -1,15 +1,100 @@
 //! The life of a volume: creating, resizing, cloning, rolling back and deleting it, and measuring its space.
 
-pub(crate) mod calls;
+mod calls;
 mod class;
-pub mod clone;
-pub mod commands;
-pub(crate) mod consolidate;
-pub(crate) mod eviction;
+mod clone;
+mod commands;
+mod eviction;
 mod flatten;
-pub(crate) mod shrink;
-pub(crate) mod space;
+mod settings;
+mod shrink;
+mod space;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
-pub(crate) mod trash;
+mod trash;
+
+pub use class::inherited_copies;
+pub(crate) use class::{apply_copies_raise, apply_volume_set};
+pub use clone::commands::check_rollback;
+pub(crate) use clone::commands::{
+    apply_clone_create, apply_fork_point, apply_fork_point_drop, apply_rollback, check_rollback_plan,
+    check_safety,
+};
+pub use commands::check_delete;
+pub(crate) use commands::{
+    apply_loss_accept, apply_volume_create, apply_volume_delete, apply_volume_rename, apply_volume_resize,
+};
+pub(crate) use flatten::{apply_detach_parent, apply_flatten};
+pub(crate) use shrink::{apply_shrunk, apply_volume_shrink};
+pub(crate) use trash::commands::{
+    apply_trash_evict, apply_volume_purge, apply_volume_restore, apply_volume_trash, move_to_trash,
+};
+pub use trash::commands::{evictable_trash, gives_way, trash_views};
+
+use crate::core::leader::Notice;
+use crate::registry::{Context, Feature, Phase, Registry, View};
+use clone::CloneTracker;
+use eviction::Shortages;
+use proto::Time;
+use proto::control::MetaResponse;
+use schema::v1;
+use space::SpaceMeasurements;
+use trash::TrashTimer;
+
+/// This feature's part of the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {
+    clones: CloneTracker,
+    shortages: Shortages,
+    trash_timer: TrashTimer,
+    spaces: SpaceMeasurements,
+}
+
+impl Feature for Leader {
+    fn register(registry: &mut Registry<Self>) {
+        calls::register(registry);
+        clone::calls::register(registry);
+        trash::calls::register(registry);
+    }
+
+    fn maintain(&mut self, cx: &mut Context, phase: Phase) {
+        match phase {
+            Phase::Requests => self.clones.maintain(cx),
+            Phase::Timers => self.trash_timer.maintain(cx),
+            Phase::Relief => self.shortages.relieve_critical_drives(cx, &mut self.spaces),
+            Phase::Measurements => self.spaces.maintain(cx),
+        }
+    }
+
+    fn next_wake(&self) -> Time {
+        self.clones.next_wake().min(self.trash_timer.next_wake()).min(self.spaces.next_wake())
+    }
+
+    fn notice(&mut self, cx: &mut Context, notice: &Notice) {
+        match notice {
+            Notice::BecameLeader => {
+                self.shortages = Shortages::default();
+                self.trash_timer = TrashTimer::default();
+                self.spaces = SpaceMeasurements::default();
+            }
+            Notice::LostLeader => self.clones.abandon(cx),
+            Notice::NeedSpace { token, branch, epoch, drives } => {
+                let response = self.shortages.need_space(cx, &mut self.spaces, *branch, *epoch, drives);
+                cx.core.respond_to_node(*token, response);
+            }
+            Notice::Measured { token, from, node, measured } => {
+                // A node may report only its own counts.
+                if from == node {
+                    self.spaces.add_result(*from, measured);
+                }
+                cx.core.respond_to_node(*token, MetaResponse::Ok);
+            }
+            _ => {}
+        }
+    }
+
+    fn health(&self, view: &View, checks: &mut Vec<v1::HealthCheck>) {
+        checks.extend(eviction::trash_check(view));
+    }
+}

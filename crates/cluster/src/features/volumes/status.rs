@@ -1,5 +1,6 @@
 //! The views of volumes and their faults, computed from the replicated state and the latest heartbeats.
 
+use super::class::inherited_copies;
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::rows::{Branch, Phase};
 use crate::core::branches::survey::{Fault, Survey};
@@ -10,206 +11,201 @@ use crate::core::sessions::in_use::Part;
 use crate::core::sessions::status::session_view;
 use crate::features::publications::status::publication;
 use crate::features::snapshots::policy::policy_names;
-use crate::service::Service;
+use crate::features::{access, backups, keys, projects, publications, rewind, snapshots};
+use crate::registry::View;
 use crate::state::MetaState;
 use proto::{BranchId, DriveId, NodeId, VolumeId};
 use schema::marks;
 use schema::refusal::AdminRefusal;
 use schema::v1::{self, VolumeState, WaitFor};
 
-impl Service {
-    pub(crate) fn volume_lines(&self, state: &MetaState) -> Vec<v1::VolumeSummary> {
-        let suspect = self.suspect_branches(state);
-        let line = |id: &VolumeId| {
-            let mut line = volume_line(state, *id);
-            if line.state() == VolumeState::Healthy && suspect.contains(&BranchId(line.branch)) {
-                line.state = VolumeState::Degraded.into();
-            }
-            line
-        };
-        state.volumes().keys().map(line).collect()
-    }
-
-    /// Degrades a volume that only looks healthy because one of its drives has not been marked down yet.
-    pub(crate) fn note_suspect_drives(&self, state: &MetaState, view: &mut v1::Volume) {
-        let mut drives = state.drives_of(BranchId(view.branch));
-        drives.retain(|(drive, _)| self.is_suspect(state, *drive));
-        if drives.is_empty() || view.state() != VolumeState::Healthy {
-            return;
+pub(super) fn volume_lines(view: &View) -> Vec<v1::VolumeSummary> {
+    let state = view.state;
+    let suspect = view.core.suspect_branches(state);
+    let line = |id: &VolumeId| {
+        let mut line = volume_line(state, *id);
+        if line.state() == VolumeState::Healthy && suspect.contains(&BranchId(line.branch)) {
+            line.state = VolumeState::Degraded.into();
         }
-        view.state = VolumeState::Degraded.into();
-        drives.retain(|(drive, _)| self.is_unserved(state, *drive));
-        let fault = |(drive, chunks): (DriveId, u32)| {
-            let node = state.drives()[&drive].node;
-            v1::Fault {
-                drive: drive.0,
-                node: node.0,
-                node_name: state.node_name(node),
-                chunks,
-                reason: "the drive is not serving".into(),
-                since_ms: None,
-                action: "if this lasts for more than a few seconds, see blockd's log".into(),
-            }
-        };
-        view.faults.extend(crate::features::hosts::slices::merge_faults(
-            state,
-            drives.into_iter().map(fault).collect(),
-        ));
-    }
+        line
+    };
+    state.volumes().keys().map(line).collect()
+}
 
-    pub(crate) fn volume_view(&self, state: &MetaState, id: VolumeId) -> v1::Volume {
-        let volume = &state.volumes()[&id];
-        let row = &state.branches()[&volume.branch];
-        let survey = state.survey(volume.branch);
-        let status = self.session_status(volume.branch, row);
-        // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
-        let resync = status.filter(|_| survey.degraded > 0 || row.unhealthy_since.is_some());
-        v1::Volume {
-            id: id.0,
-            rewind: self.history_view(state, id),
-            locality: self.locality_view(state, id),
-            branch: volume.branch.0,
-            name: volume.name.clone(),
-            size: row.geometry.size,
-            chunk_bytes: row.geometry.chunk_bytes(),
-            // This includes chunks that remain from before a shrink, because they are healed like the others.
-            chunks: state.chunks(volume.branch).map_or(0, Chunks::count),
-            copies: row.class.copies.into(),
-            copies_will_rise: row.class.awaits_nodes(),
-            min_in_sync: row.class.min_in_sync.into(),
-            min_in_force: row.min_in_force.into(),
-            write_through: row.class.write_through,
-            wait_when_degraded: row.class.wait_when_degraded,
-            inherited_copies: state.inherited_copies(volume.branch).map(u32::from),
-            placement: Some(state.placement_view(id)),
-            encrypted: state.key_of_volume(id).is_some(),
-            key: state.key_of_volume(id).map(|key| key.to_string()).unwrap_or_default(),
-            hold: hold(state, id),
-            inherits_plaintext: state.inherits_plaintext(id),
-            // The row of a frozen branch lacks the guests since the metadata backup.
-            untouched: row.parent.is_none() && row.guests[0].is_none() && !state.is_frozen(volume.branch),
-            created_ms: volume.created_ms,
-            state: volume_state(state, volume.branch, &survey).into(),
-            unhealthy_chunks: survey.degraded,
-            lowest_in_sync: survey.min_usable.into(),
-            unhealthy_since_ms: row.unhealthy_since,
-            faults: match frozen_faults(state, volume.branch) {
-                faults if faults.is_empty() => self.fault_views(state, volume.branch, row, &survey),
-                faults => faults,
-            },
-            session: session_view(state, row, status),
-            migration: row.pending_migration(self.uptime_ms()).map(|permit| v1::Migration {
-                node: permit.to.0,
-                node_name: state.node_name(permit.to),
-                until_ms: permit.until_ms,
-                force: permit.force,
-            }),
-            resync: Some(v1::ResyncProgress {
-                left_bytes: resync.map_or(0, |s| s.resync_left),
-                moved_bytes: self.resyncs.moved(volume.branch),
-                rate: resync.map_or(0, |s| s.resync_rate),
-            }),
-            shares: crate::features::hosts::slices::shares(state, volume.branch),
-            snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
-            parent: row
-                .parent_link()
-                .map(|link| state.point_name(link.branch, link.generation))
-                .unwrap_or_default(),
-            policies: policy_names(state, id),
-            snapshot_quota: state.quota(id).map(|quota| quota.max),
-            quota_manual_only: state.quota(id).is_some_and(|quota| quota.manual_only),
-            grants: state
-                .grants_for(id)
-                .into_iter()
-                .map(|(user, read_only)| v1::Grant { user, read_only })
-                .collect(),
-            publication: state.publication(id).map(publication),
-            retired_name: state.retired_name(id).unwrap_or_default().into(),
-            class: state.class_of(id).unwrap_or_default().into(),
-            labels: state.catalog_entry(id).map(|entry| marks::labels(&entry.labels)).unwrap_or_default(),
-            marks: state.catalog_entry(id).and_then(|entry| marks::decode(&entry.labels)),
-            // metad adds this from the nodes' reports.
-            used: None,
-            bad_blocks: self.bad_block_count(state, volume.branch),
+/// Degrades a volume that only looks healthy because one of its drives has not been marked down yet.
+pub(super) fn note_suspect_drives(view: &View, volume: &mut v1::Volume) {
+    let state = view.state;
+    let mut drives = state.drives_of(BranchId(volume.branch));
+    drives.retain(|(drive, _)| view.core.is_suspect(state, *drive));
+    if drives.is_empty() || volume.state() != VolumeState::Healthy {
+        return;
+    }
+    volume.state = VolumeState::Degraded.into();
+    drives.retain(|(drive, _)| view.core.is_unserved(state, *drive));
+    let fault = |(drive, chunks): (DriveId, u32)| {
+        let node = state.drives()[&drive].node;
+        v1::Fault {
+            drive: drive.0,
+            node: node.0,
+            node_name: state.node_name(node),
+            chunks,
+            reason: "the drive is not serving".into(),
+            since_ms: None,
+            action: "if this lasts for more than a few seconds, see blockd's log".into(),
         }
-    }
+    };
+    volume
+        .faults
+        .extend(crate::features::hosts::slices::merge_faults(state, drives.into_iter().map(fault).collect()));
+}
 
-    /// Describes each fault of a branch and what is being done about it.
-    fn fault_views(
-        &self,
-        state: &MetaState,
-        branch: BranchId,
-        row: &Branch,
-        survey: &Survey,
-    ) -> Vec<v1::Fault> {
-        let conditions = self.conditions(state);
-        let view = |((drive, fault), chunks): (&(DriveId, Fault), &u32)| {
-            let known = state.drives().get(drive);
-            let node = known.map_or(NodeId(0), |d| d.node);
-            let down = known.is_some() && state.drive_down(*drive);
-            let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.0)));
-            let out = conditions.out.contains(drive);
-            let lost = known.map(|_| *drive).into_iter().collect();
-            let capacity = self.capacity_without(state, &conditions, &lost, Branches::One(branch));
-            let instead = match (fault, known) {
-                (Fault::Leaving, _) => "cancel the drain".to_owned(),
-                (_, Some(d)) if d.down.is_some() => "replace the drive".to_owned(),
-                (_, Some(_)) => format!("start {}", state.node_name(node)),
-                (_, None) => "start the nodes that are down".to_owned(),
-            };
-            let reason = match (fault, down) {
-                (Fault::Missing, _) => "too few replicas",
-                (Fault::Leaving, _) => "the replica is being moved",
-                (Fault::Down, _) => "the drive or its node is down",
-                (Fault::Stale, true) => "the drive is down and has missed writes",
-                (Fault::Stale, false) => "the replica has missed writes",
-            };
-            let idle = self.planner.stalled(branch, self.now).map_or(0, |t| t.as_millis() / 1000);
-            let action = match (fault, down, out) {
-                (Fault::Down, ..) if survey.unavailable > 0 => format!(
-                    "{instead}; if the data is lost for good, see: blockctl recovery accept-stale {} --dry-run",
-                    state.branch_name(branch)
-                ),
-                (Fault::Stale, false, _) if survey.unavailable > 0 => {
-                    "resync needs an in-sync replica".to_owned()
-                }
-                (Fault::Stale, false, false) if idle > 0 => {
-                    format!("no progress for {idle} s; retrying every minute")
-                }
-                (Fault::Missing | Fault::Leaving, ..) => {
-                    capacity.describe("creating new replicas".to_owned(), &instead)
-                }
-                (Fault::Stale, false, false) if row.session.is_some() => "resync is in progress".to_owned(),
-                (Fault::Stale, false, false) => "a maintenance session will resync it".to_owned(),
-                (_, _, true) => {
-                    capacity.describe("rebuilding its replicas on other nodes".to_owned(), &instead)
-                }
-                _ if state.in_maintenance(node) => "rebuild is paused: the node is in maintenance".to_owned(),
-                _ if conditions.mass_failure => {
-                    "rebuild is paused: more than a third of the nodes are down".to_owned()
-                }
-                _ => {
-                    let since = known.and_then(|d| match d.down {
-                        Some(_) => Some(d.down_uptime_ms),
-                        None => state.nodes().get(&d.node).map(|node| node.down_uptime_ms),
-                    });
-                    let left = since.map_or(0, |t| self.seconds_until_out(state, t));
-                    let plan = format!("rebuild on other nodes starts in {left} s unless it returns");
-                    capacity.describe(plan, &instead)
-                }
-            };
-            v1::Fault {
-                drive: drive.0,
-                node: node.0,
-                node_name: state.node_name(node),
-                chunks: *chunks,
-                reason: reason.to_owned(),
-                since_ms: since.or(row.unhealthy_since),
-                action,
+pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
+    let state = view.state;
+    let volume = &state.volumes()[&id];
+    let row = &state.branches()[&volume.branch];
+    let survey = state.survey(volume.branch);
+    let status = view.core.session_status(volume.branch, row);
+    // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
+    let resync = status.filter(|_| survey.degraded > 0 || row.unhealthy_since.is_some());
+    v1::Volume {
+        id: id.0,
+        rewind: rewind::history_view(view, id),
+        locality: view.core.locality_view(state, id),
+        branch: volume.branch.0,
+        name: volume.name.clone(),
+        size: row.geometry.size,
+        chunk_bytes: row.geometry.chunk_bytes(),
+        // This includes chunks that remain from before a shrink, because they are healed like the others.
+        chunks: state.chunks(volume.branch).map_or(0, Chunks::count),
+        copies: row.class.copies.into(),
+        copies_will_rise: row.class.awaits_nodes(),
+        min_in_sync: row.class.min_in_sync.into(),
+        min_in_force: row.min_in_force.into(),
+        write_through: row.class.write_through,
+        wait_when_degraded: row.class.wait_when_degraded,
+        inherited_copies: inherited_copies(state, volume.branch).map(u32::from),
+        placement: Some(state.placement_view(id)),
+        encrypted: keys::key_of_volume(state, id).is_some(),
+        key: keys::key_of_volume(state, id).map(|key| key.to_string()).unwrap_or_default(),
+        hold: hold(state, id),
+        inherits_plaintext: keys::inherits_plaintext(state, id),
+        // The row of a frozen branch lacks the guests since the metadata backup.
+        untouched: row.parent.is_none() && row.guests[0].is_none() && !state.is_frozen(volume.branch),
+        created_ms: volume.created_ms,
+        state: volume_state(state, volume.branch, &survey).into(),
+        unhealthy_chunks: survey.degraded,
+        lowest_in_sync: survey.min_usable.into(),
+        unhealthy_since_ms: row.unhealthy_since,
+        faults: match frozen_faults(state, volume.branch) {
+            faults if faults.is_empty() => fault_views(view, volume.branch, row, &survey),
+            faults => faults,
+        },
+        session: session_view(state, row, status),
+        migration: row.pending_migration(view.core.uptime_ms()).map(|permit| v1::Migration {
+            node: permit.to.0,
+            node_name: state.node_name(permit.to),
+            until_ms: permit.until_ms,
+            force: permit.force,
+        }),
+        resync: Some(v1::ResyncProgress {
+            left_bytes: resync.map_or(0, |s| s.resync_left),
+            moved_bytes: view.core.resyncs.moved(volume.branch),
+            rate: resync.map_or(0, |s| s.resync_rate),
+        }),
+        shares: crate::features::hosts::slices::shares(state, volume.branch),
+        snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
+        parent: row
+            .parent_link()
+            .map(|link| state.point_name(link.branch, link.generation))
+            .unwrap_or_default(),
+        policies: policy_names(state, id),
+        snapshot_quota: snapshots::quota(state, id).map(|quota| quota.max),
+        quota_manual_only: snapshots::quota(state, id).is_some_and(|quota| quota.manual_only),
+        grants: access::grants_for(state, id)
+            .into_iter()
+            .map(|(user, read_only)| v1::Grant { user, read_only })
+            .collect(),
+        publication: state.publication(id).map(publication),
+        retired_name: publications::retired_name(state, id).unwrap_or_default().into(),
+        class: projects::class_of(state, id).unwrap_or_default().into(),
+        labels: projects::catalog_entry(state, id)
+            .map(|entry| marks::labels(&entry.labels))
+            .unwrap_or_default(),
+        marks: projects::catalog_entry(state, id).and_then(|entry| marks::decode(&entry.labels)),
+        // metad adds this from the nodes' reports.
+        used: None,
+        bad_blocks: view.core.bad_block_count(state, volume.branch),
+    }
+}
+
+/// Describes each fault of a branch and what is being done about it.
+fn fault_views(view: &View, branch: BranchId, row: &Branch, survey: &Survey) -> Vec<v1::Fault> {
+    let state = view.state;
+    let conditions = view.core.conditions(state);
+    let describe = |((drive, fault), chunks): (&(DriveId, Fault), &u32)| {
+        let known = state.drives().get(drive);
+        let node = known.map_or(NodeId(0), |d| d.node);
+        let down = known.is_some() && state.drive_down(*drive);
+        let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.0)));
+        let out = conditions.out.contains(drive);
+        let lost = known.map(|_| *drive).into_iter().collect();
+        let capacity = view.core.capacity_without(state, &conditions, &lost, Branches::One(branch));
+        let instead = match (fault, known) {
+            (Fault::Leaving, _) => "cancel the drain".to_owned(),
+            (_, Some(d)) if d.down.is_some() => "replace the drive".to_owned(),
+            (_, Some(_)) => format!("start {}", state.node_name(node)),
+            (_, None) => "start the nodes that are down".to_owned(),
+        };
+        let reason = match (fault, down) {
+            (Fault::Missing, _) => "too few replicas",
+            (Fault::Leaving, _) => "the replica is being moved",
+            (Fault::Down, _) => "the drive or its node is down",
+            (Fault::Stale, true) => "the drive is down and has missed writes",
+            (Fault::Stale, false) => "the replica has missed writes",
+        };
+        let idle = view.core.planner.stalled(branch, view.core.now).map_or(0, |t| t.as_millis() / 1000);
+        let action = match (fault, down, out) {
+            (Fault::Down, ..) if survey.unavailable > 0 => format!(
+                "{instead}; if the data is lost for good, see: blockctl recovery accept-stale {} --dry-run",
+                state.branch_name(branch)
+            ),
+            (Fault::Stale, false, _) if survey.unavailable > 0 => {
+                "resync needs an in-sync replica".to_owned()
+            }
+            (Fault::Stale, false, false) if idle > 0 => {
+                format!("no progress for {idle} s; retrying every minute")
+            }
+            (Fault::Missing | Fault::Leaving, ..) => {
+                capacity.describe("creating new replicas".to_owned(), &instead)
+            }
+            (Fault::Stale, false, false) if row.session.is_some() => "resync is in progress".to_owned(),
+            (Fault::Stale, false, false) => "a maintenance session will resync it".to_owned(),
+            (_, _, true) => capacity.describe("rebuilding its replicas on other nodes".to_owned(), &instead),
+            _ if state.in_maintenance(node) => "rebuild is paused: the node is in maintenance".to_owned(),
+            _ if conditions.mass_failure => {
+                "rebuild is paused: more than a third of the nodes are down".to_owned()
+            }
+            _ => {
+                let since = known.and_then(|d| match d.down {
+                    Some(_) => Some(d.down_uptime_ms),
+                    None => state.nodes().get(&d.node).map(|node| node.down_uptime_ms),
+                });
+                let left = since.map_or(0, |t| view.core.seconds_until_out(state, t));
+                let plan = format!("rebuild on other nodes starts in {left} s unless it returns");
+                capacity.describe(plan, &instead)
             }
         };
-        crate::features::hosts::slices::merge_faults(state, survey.faults.iter().map(view).collect())
-    }
+        v1::Fault {
+            drive: drive.0,
+            node: node.0,
+            node_name: state.node_name(node),
+            chunks: *chunks,
+            reason: reason.to_owned(),
+            since_ms: since.or(row.unhealthy_since),
+            action,
+        }
+    };
+    crate::features::hosts::slices::merge_faults(state, survey.faults.iter().map(describe).collect())
 }
 
 pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey) -> VolumeState {
@@ -228,7 +224,7 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
     let volume = &state.volumes()[&id];
     let row = &state.branches()[&volume.branch];
     let survey = state.survey(volume.branch);
-    let activity = state.activity(id).cloned().unwrap_or_default();
+    let activity = backups::activity(state, id).cloned().unwrap_or_default();
     v1::VolumeSummary {
         id: id.0,
         branch: volume.branch.0,
@@ -244,7 +240,7 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         hold: hold(state, id),
         pool: state.placement(id).pool,
         in_use: state.check_unused(id, Part::Contents).is_err(),
-        rewind_group: state.rewind_group(id).map_or_else(String::new, |(project, owner, name)| {
+        rewind_group: rewind::rewind_group(state, id).map_or_else(String::new, |(project, owner, name)| {
             [project.unwrap_or_default(), owner.unwrap_or_default(), name].join("/")
         }),
         usage: Some(v1::VolumeUse {
@@ -252,21 +248,19 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
             last_used_ms: activity.last_used_ms,
             attaches_ms: activity.attaches_ms,
         }),
-        class: state.class_of(id).unwrap_or_default().into(),
-        labels: state.catalog_entry(id).map(|entry| marks::labels(&entry.labels)).unwrap_or_default(),
-        marks: state.catalog_entry(id).and_then(|entry| marks::decode(&entry.labels)),
+        class: projects::class_of(state, id).unwrap_or_default().into(),
+        labels: projects::catalog_entry(state, id)
+            .map(|entry| marks::labels(&entry.labels))
+            .unwrap_or_default(),
+        marks: projects::catalog_entry(state, id).and_then(|entry| marks::decode(&entry.labels)),
         published_to: state.publication(id).into_iter().flat_map(|publication| publication.hosts).collect(),
-        retired_name: state.retired_name(id).unwrap_or_default().into(),
+        retired_name: publications::retired_name(state, id).unwrap_or_default().into(),
     }
 }
 
 /// Evaluates the condition of `blockctl volume wait`.
-pub(crate) fn condition_holds(
-    service: &Service,
-    state: &MetaState,
-    name: &str,
-    wanted: WaitFor,
-) -> Result<bool, AdminRefusal> {
+pub(super) fn condition_holds(view: &View, name: &str, wanted: WaitFor) -> Result<bool, AdminRefusal> {
+    let state = view.state;
     let volume = match find_volume(state, name) {
         Err(_) if wanted == WaitFor::Deleted => return Ok(true),
         found => found?,
@@ -279,7 +273,7 @@ pub(crate) fn condition_holds(
         WaitFor::Healthy => {
             state.is_healthy(branch)
                 && !state.is_damaged(branch)
-                && !state.drives_of(branch).iter().any(|(drive, _)| service.is_unverified(state, *drive))
+                && !state.drives_of(branch).iter().any(|(drive, _)| view.core.is_unverified(state, *drive))
         }
         WaitFor::Attached => row.guest().is_some(),
         WaitFor::Detached => {

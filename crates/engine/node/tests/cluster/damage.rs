@@ -1,7 +1,8 @@
 //! Blocks that are bad on every replica: when metad reports them, and when it stops.
 
 use super::*;
-use schema::v1::Health;
+use schema::rpc;
+use schema::v1::{self, Health};
 
 /// Corrupts a block of the head on `nodes`.
 fn corrupt(cluster: &mut Cluster, branch: BranchId, block: u32, nodes: &[u32]) {
@@ -24,10 +25,7 @@ fn wait_damaged(cluster: &mut Cluster, branch: BranchId, is_damaged: bool) {
 }
 
 fn errors(cluster: &mut Cluster) -> Vec<String> {
-    let cluster::AdminResponse::Cluster(status) = cluster.metad.admin(cluster::AdminRequest::ClusterStatus)
-    else {
-        panic!("expected the status")
-    };
+    let status = cluster.metad.call(rpc::Status, v1::StatusRequest {});
     let errors = status.checks.iter().filter(|check| check.health() == Health::Err);
     errors.map(|check| check.code.clone()).collect()
 }

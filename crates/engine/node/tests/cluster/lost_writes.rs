@@ -1,10 +1,9 @@
 //! Drives that lose flushed writes: the comparison after an unclean mount, and `volume verify`.
 
 use super::*;
-use cluster::{AdminRequest, AdminResponse};
 use medium::Medium;
-use proto::RequestId;
-use schema::v1::Health;
+use schema::rpc;
+use schema::v1::{self, Health};
 
 const EXTENT: u64 = 65_536;
 const NODES: [u32; 3] = [1, 2, 3];
@@ -105,7 +104,7 @@ fn assert_heals(cluster: &mut Cluster, branch: BranchId) {
 
 /// Returns the level and message of each health check with this code.
 fn checks(cluster: &mut Cluster, code: &str) -> Vec<(Health, String)> {
-    let AdminResponse::Cluster(view) = cluster.metad.admin(AdminRequest::ClusterStatus) else { panic!() };
+    let view = cluster.metad.call(rpc::Status, v1::StatusRequest {});
     view.checks
         .into_iter()
         .filter(|check| check.code == code)
@@ -505,13 +504,15 @@ fn a_guest_does_not_wait_for_other_chunks_and_nothing_is_copied() {
 }
 
 /// Polls a verification as blockctl does.
-fn verify(cluster: &mut Cluster, request: u128, repair: bool) -> schema::v1::Verification {
+fn verify(cluster: &mut Cluster, request: u128, repair: bool) -> v1::Verification {
     for _ in 0..200 {
-        let request = AdminRequest::VolumeVerify { name: "v".into(), request: RequestId(request), repair };
-        match cluster.metad.admin(request) {
-            AdminResponse::Verification(status) if status.finished => return status,
-            _ => cluster.run(Span::millis(50)),
+        let request_id = request.to_be_bytes().to_vec();
+        let message = v1::VerifyVolumeRequest { name: "v".into(), request_id, repair };
+        let status = cluster.metad.call(rpc::VerifyVolume, message);
+        if status.finished {
+            return status;
         }
+        cluster.run(Span::millis(50));
     }
     panic!("the verification did not finish; {}", cluster.diagnostics())
 }
@@ -536,7 +537,7 @@ fn verify_names_the_outdated_replicas_and_repairs_them() {
         detach(&mut cluster, branch);
 
         let drives: Vec<_> = outdated.iter().copied().map(|node| drive_of(node).0).collect();
-        let differing = |result: schema::v1::Verification| {
+        let differing = |result: v1::Verification| {
             Vec::from_iter(
                 result.faulty.iter().filter(|faulty| faulty.differing_extents > 0).map(|faulty| faulty.drive),
             )

@@ -1,8 +1,8 @@
 //! The cost of the loss, the return and the replacement of a node, by the size and the number of the volumes.
 
 use super::*;
-use cluster::features::projects::{CatalogRequest, Config, Property, Value};
 use proto::work::Work;
+use schema::{rpc, v1};
 
 /// The chunks of 24, 192 and 512 GiB at the default chunk size.
 const SIZES: [u32; 3] = [96, 768, 2048];
@@ -147,11 +147,11 @@ fn empty_chunks_follow_their_guest_in_batches() {
         cluster.wait_for(Span::secs(5), |cluster| cluster.metad.is_ready(branch));
         cluster.open(4, 1, "v");
         cluster.write(4, 1, 0, &[1; 4096]);
-        let properties = [(Property::FollowAfter, Some(Value::Number(1000)))].into();
-        let config = Config { properties, ..Config::default() };
-        let request = CatalogRequest::Configure { name: "v".into(), change: Default::default(), config };
+        let properties = [("follow_after".into(), "1s".into())].into();
+        let config = Some(v1::VolumeConfig { properties, ..Default::default() });
+        let request = v1::SetVolumeRequest { name: "v".into(), config, ..Default::default() };
         let cost = cost_of(&mut cluster, |cluster| {
-            cluster.metad.admin(cluster::AdminRequest::Catalog(request));
+            cluster.metad.call(rpc::SetVolume, request);
             cluster
                 .wait_for(Span::secs(30), |cluster| cluster.metad.state.replicas_on(drive_of(4)) == chunks);
         });

@@ -1,16 +1,27 @@
 //! Live migration of a published volume, which moves only from its writer to the target.
 
 use super::*;
-use cluster::features::publications::Action;
+use schema::{rpc, v1};
 
-fn provision(cluster: &mut Cluster, action: Action) {
-    cluster.metad.admin(cluster::AdminRequest::Provision { name: "v".into(), action });
+fn claim(host: &str, mapping: u64, ticket: u64) -> v1::ClaimVolumeRequest {
+    v1::ClaimVolumeRequest { name: "v".into(), host: host.into(), mapping, ticket, ..Default::default() }
+}
+
+fn unpublish(cluster: &mut Cluster, host: &str) {
+    let request = v1::UnpublishVolumeRequest { name: "v".into(), host: host.into(), ..Default::default() };
+    cluster.metad.call(rpc::UnpublishVolume, request);
 }
 
 /// Claims the volume for a new device, whose number is also its ticket and its export, and begins to open it.
 fn map(cluster: &mut Cluster, host: &str, node: u32, device: u64) {
-    provision(cluster, Action::PublishMigratable { host: host.into() });
-    provision(cluster, Action::Claim { host: host.into(), mapping: device, ticket: device, resume: false });
+    let request = v1::PublishVolumeRequest {
+        name: "v".into(),
+        host: host.into(),
+        migratable: true,
+        ..Default::default()
+    };
+    cluster.metad.call(rpc::PublishVolume, request);
+    cluster.metad.call(rpc::ClaimVolume, claim(host, device, device));
     cluster.request_open(node, device, &format!("v:{device:x}"));
 }
 
@@ -58,7 +69,7 @@ fn first_write_of_the_target_is_a_clean_handover_and_fences_the_source() {
     // QEMU flushes when it exits.
     cluster.execute(1, 1, GuestOp::Flush, Span::secs(1)).unwrap();
     assert_fenced(&mut cluster, 1, 1);
-    provision(&mut cluster, Action::Unpublish { host: Some("a".into()) });
+    unpublish(&mut cluster, "a");
     assert_eq!(cluster.read(2, 2, 0, 4096), [2; 4096]);
     assert_eq!(cluster.metad.epoch(branch), epoch, "the source has disturbed the target's session");
 }
@@ -113,10 +124,16 @@ fn target_survives_a_restart_of_its_node() {
 
 #[test]
 fn target_continues_when_the_source_is_removed() {
-    for action in [Action::Unclaim { mapping: 1 }, Action::Unpublish { host: Some("a".into()) }] {
+    for releases_claim in [true, false] {
         let (mut cluster, branch) = migrating();
         cluster.close(1, 1);
-        provision(&mut cluster, action);
+        if releases_claim {
+            cluster
+                .metad
+                .call(rpc::ClaimVolume, v1::ClaimVolumeRequest { release: true, ..claim("a", 1, 1) });
+        } else {
+            unpublish(&mut cluster, "a");
+        }
         cluster.wait_for(Span::secs(8), |cluster| cluster.metad.holder(branch) == Some(NodeId(2)));
         assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
     }
@@ -125,7 +142,7 @@ fn target_continues_when_the_source_is_removed() {
 #[test]
 fn unpublished_target_cannot_write_and_the_source_continues() {
     let (mut cluster, _) = migrating();
-    provision(&mut cluster, Action::Unpublish { host: Some("b".into()) });
+    unpublish(&mut cluster, "b");
     assert_fenced(&mut cluster, 2, 2);
     assert_eq!(cluster.read(1, 1, 0, 4096), [1; 4096]);
     cluster.write(1, 1, 0, &[2; 4096]);
@@ -135,7 +152,7 @@ fn unpublished_target_cannot_write_and_the_source_continues() {
 fn two_devices_on_one_node_do_not_share_a_session() {
     let (mut cluster, _) = migrating();
     // The source fails over to the target's node.
-    provision(&mut cluster, Action::Claim { host: "a".into(), mapping: 1, ticket: 3, resume: true });
+    cluster.metad.call(rpc::ClaimVolume, v1::ClaimVolumeRequest { resume: true, ..claim("a", 1, 3) });
     cluster.open(2, 3, "v:3");
     cluster.write(2, 3, 0, &[3; 4096]);
     let write = cluster.submit_write(2, 2, 0, &[2; 4096]);

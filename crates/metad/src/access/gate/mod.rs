@@ -14,8 +14,8 @@ use api::pki::{Certificate, Subject};
 use api::tokens::{LOGIN_PREFIX, STALE_HEADER};
 use axum::extract::Request;
 use axum::response::Response;
+use cluster::Caller;
 use cluster::features::access::AccessRefusal;
-use cluster::{AdminRequest, Caller};
 use errors::ErrorCode;
 use proto::NodeId;
 use schema::calls;
@@ -168,13 +168,10 @@ fn is_denial(status: &Status) -> bool {
         })
 }
 
-/// Returns the caller of the current request, which makes `request` of the leader.
-pub fn caller_of(request: &AdminRequest) -> Option<Caller> {
-    let Origin { mut caller, object, .. } = ORIGIN.try_with(Origin::clone).ok()?;
-    caller.entry.object = request.audit_object();
-    caller.entry.detail = request.audit_detail();
-    object.get_or_init(|| caller.entry.object.clone());
-    Some(caller)
+/// Notes the objects of the current request for the record of a denial, unless it has named some before.
+pub fn note_object(object: String) {
+    // A background task has no origin.
+    let _ = ORIGIN.try_with(|origin| origin.object.set(object));
 }
 
 /// Returns the caller of the current request.

@@ -5,6 +5,7 @@ use crate::access::roster::{Roster, stored};
 use crate::access::upstream::normalize;
 use crate::driver::Driver;
 use crate::rpc::convert::{parse_id, refused, request_id};
+use crate::rpc::execute::outcome;
 use crate::rpc::leadership::{Leadership, members_in};
 use crate::rpc::{RpcResult, dry_run, internal};
 use api::pki::{Authority, Certificate, Secret, Subject, Token};
@@ -12,7 +13,7 @@ use api::v1::enrollment_service_server::EnrollmentService;
 use api::v1::{self, Certificates};
 use cluster::features::access::login::{Method, NO_KEY};
 use cluster::features::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
-use cluster::{AdminRefusal, AdminRequest, AdminResponse};
+use cluster::{AdminRefusal, AdminResponse, Op};
 use errors::ErrorCode;
 use platform::{locked, wall_ms};
 use proto::{ClusterId, NodeId, ProcessNumber};
@@ -64,13 +65,8 @@ impl Issuer {
     /// Commits a change. `id` is the request id and may be empty. A dry run ends here.
     pub async fn apply(&self, id: &[u8], op: AccessOp) -> Result<AdminResponse, Status> {
         self.leadership.confirm().await?;
-        let result =
-            self.driver.handle_admin_request(dry_run::current(), request_id(id)?, AdminRequest::Access(op));
-        match result.await? {
-            Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
-            Some(response) => response.map_err(|refusal| refused(&refusal)),
-            None => Err(api::error::not_leader(None)),
-        }
+        let id = request_id(id)?;
+        outcome(&self.leadership, self.driver.submit(dry_run::current(), id, Op::Access(op)).await?)
     }
 
     fn voters(&self) -> Vec<v1::MetadMember> {

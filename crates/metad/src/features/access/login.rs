@@ -4,8 +4,10 @@ use crate::access::roster::Roster;
 use crate::access::{gate, refuse};
 use crate::features::access::revocation::Revoked;
 use crate::rpc::convert::refused;
+use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use crate::rpc::members::Members;
+use crate::rpc::routes::Routes;
 use api::error::refusal;
 use api::pki::Fingerprint;
 use api::v1::{self, Done};
@@ -17,12 +19,28 @@ use schema::access::login::{
 use schema::access::web::WebOp;
 use schema::access::{AccessOp, AccessRefusal};
 use schema::roles::Rights;
+use schema::rpc;
 use tonic::Status;
 use web::login::site::Installed;
 use web::login::{in_background, oidc, random, random_text, totp};
 
 /// The size limit of a provider's settings or of a certificate, in bytes. They share one row with all logins.
 const SETTINGS_MAX: usize = 32 << 10;
+
+pub(super) fn register(routes: &mut Routes) {
+    routes.unary(rpc::InviteUser, invite);
+    routes.unary(rpc::SetUser, set_user);
+    routes.unary(rpc::LogIn, log_in);
+    routes.unary(rpc::LogInWithOidc, log_in_with_oidc);
+    routes.unary(rpc::ShowAccount, show_account);
+    routes.unary(rpc::SetPassword, set_password);
+    routes.unary(rpc::OfferTotp, offer_totp);
+    routes.unary(rpc::SetTotp, set_totp);
+    routes.unary(rpc::SetOidc, set_oidc);
+    routes.unary(rpc::SetHttpsCertificate, set_certificate);
+    routes.unary(rpc::ShowLoginSettings, show_settings);
+    routes.unary(rpc::ReadSite, read_site);
+}
 
 async fn apply(members: &Members, id: &[u8], op: LoginOp) -> Result<Done, Status> {
     members.issuer.apply(id, AccessOp::Web(WebOp::Login(Box::new(op)))).await?;
@@ -58,11 +76,11 @@ fn inviter() -> Inviter {
     }
 }
 
-pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result<v1::Invitation, Status> {
+async fn invite(metad: ClusterRpc, request: v1::InviteUserRequest) -> Result<v1::Invitation, Status> {
     let v1::InviteUserRequest { name, role, reset } = request;
     cluster::core::commands::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
     let rights = if role.is_empty() { None } else { Some(login_rights(&role)?) };
-    if rights.is_none() && !members.issuer.roster().await?.access.users().contains_key(&name) {
+    if rights.is_none() && !metad.members.issuer.roster().await?.access.users().contains_key(&name) {
         let text = [&format!("User {name} not found"), "a new user needs a role", "add --role"];
         return Err(refuse(ErrorCode::NOT_FOUND, text));
     }
@@ -77,22 +95,26 @@ pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result
         inviter: inviter(),
     };
     let expires_ms = wall_ms() + INVITATION_TTL_MS;
-    apply(members, &[], LoginOp::User(name, change)).await?;
-    let url =
-        if members.dashboard.is_empty() { String::new() } else { format!("{}{path}", members.dashboard) };
-    let not_in_force = if reset { Revoked::Credential.unreached(members).await? } else { Vec::new() };
+    apply(&metad.members, &[], LoginOp::User(name, change)).await?;
+    let url = if metad.members.dashboard.is_empty() {
+        String::new()
+    } else {
+        format!("{}{path}", metad.members.dashboard)
+    };
+    let not_in_force = if reset { Revoked::Credential.unreached(&metad.members).await? } else { Vec::new() };
     Ok(v1::Invitation { path, url, expires_ms, not_in_force })
 }
 
-pub async fn set_user(members: &Members, request: v1::SetUserRequest) -> Result<Done, Status> {
+async fn set_user(metad: ClusterRpc, request: v1::SetUserRequest) -> Result<Done, Status> {
     let rights = request.role.parse::<Rights>().map_err(invalid)?;
-    let old = members.issuer.roster().await?.access.users().get(&request.name).map(|user| user.role.clone());
+    let old =
+        metad.members.issuer.roster().await?.access.users().get(&request.name).map(|user| user.role.clone());
     let is_promotion = old.is_some_and(|old| old != rights && rights.cover(&old));
     let op = LoginOp::User(request.name, UserChange::SetRole { rights });
     if is_promotion {
-        apply(members, &request.request_id, op).await
+        apply(&metad.members, &request.request_id, op).await
     } else {
-        revoke(members, &request.request_id, op).await
+        revoke(&metad.members, &request.request_id, op).await
     }
 }
 
@@ -108,21 +130,21 @@ async fn commit_login(
     Ok(v1::LoginStamp { stamp: stamp.to_vec() })
 }
 
-pub async fn log_in(members: &Members, request: v1::LogInRequest) -> Result<v1::LoginStamp, Status> {
+async fn log_in(metad: ClusterRpc, request: v1::LogInRequest) -> Result<v1::LoginStamp, Status> {
     // Anyone can get this far, and must not be able to cause Raft traffic. The command checks again.
-    members.leadership.check()?;
-    let roster = members.driver.roster();
+    metad.leadership.check()?;
+    let roster = metad.driver.roster();
     let v1::LogInRequest { name, password, invitation, address, .. } = request.clone();
     let account = roster.logins.accounts.get(&name).cloned();
     if invitation.is_empty() {
-        let (stamp, step) = members.issuer.verifier.verify(account, request).await.map_err(refusal)?;
-        return commit_login(members, &name, &address, UserChange::LogIn { stamp, step }, stamp).await;
+        let (stamp, step) = metad.members.issuer.verifier.verify(account, request).await.map_err(refusal)?;
+        return commit_login(&metad.members, &name, &address, UserChange::LogIn { stamp, step }, stamp).await;
     }
     let invitation = Fingerprint::of(invitation.as_bytes()).0;
     let account = account.filter(|_| roster.logins.invited(&invitation, wall_ms(), 0) == Some(&name));
     let stamp = account.ok_or_else(|| refusal(AccessRefusal::BadInvitation.failure()))?.stamp;
-    let password = members.issuer.verifier.hash(password).await.map_err(refusal)?;
-    commit_login(members, &name, &address, UserChange::Accept { invitation, password }, stamp).await
+    let password = metad.members.issuer.verifier.hash(password).await.map_err(refusal)?;
+    commit_login(&metad.members, &name, &address, UserChange::Accept { invitation, password }, stamp).await
 }
 
 /// Returns a valid, unused name. People can often choose their name at the provider, so it never selects an existing user.
@@ -135,19 +157,19 @@ fn free_name(roster: &Roster, wanted: &str) -> String {
     names.find(|name| !roster.access.users().contains_key(name)).expect("there are more names than users")
 }
 
-pub async fn log_in_with_oidc(
-    members: &Members,
+async fn log_in_with_oidc(
+    metad: ClusterRpc,
     request: v1::LogInWithOidcRequest,
 ) -> Result<v1::LoginStamp, Status> {
     let v1::LogInWithOidcRequest { subject, name, groups, revision, address } = request;
-    let roster = members.issuer.roster().await?;
+    let roster = metad.members.issuer.roster().await?;
     let provider = roster.logins.site.provider.as_ref().filter(|_| roster.logins.site.revision == revision);
     let provider = provider.ok_or_else(|| refusal(AccessRefusal::ProviderChanged.failure()))?;
     let known = roster.logins.of_subject(&subject).cloned();
     let Some(rights) = provider.rights_of(&groups).cloned() else {
         // The person has left the groups, so the open sessions end too.
         if let Some(name) = known {
-            members.issuer.apply(&[], AccessOp::UserDelete { name }).await?;
+            metad.members.issuer.apply(&[], AccessOp::UserDelete { name }).await?;
         }
         let cause = format!(
             "no group of {name:.64} is mapped to a role; the provider lists [{:.200}]",
@@ -160,8 +182,14 @@ pub async fn log_in_with_oidc(
     // The old stamp must not return if the user is deleted before the command is applied.
     let new = random();
     let stamp = roster.logins.accounts.get(&name).map_or(new, |account| account.stamp);
-    commit_login(members, &name, &address, UserChange::Admit { subject, rights, revision, stamp: new }, stamp)
-        .await
+    commit_login(
+        &metad.members,
+        &name,
+        &address,
+        UserChange::Admit { subject, rights, revision, stamp: new },
+        stamp,
+    )
+    .await
 }
 
 /// Returns the name and the stamp of the caller, which must have logged in with a password.
@@ -181,27 +209,31 @@ async fn own_account(members: &Members) -> Result<(String, Stamp), Status> {
     )
 }
 
-pub async fn show_account(members: &Members) -> Result<v1::User, Status> {
-    let (name, _) = own_account(members).await?;
-    let own = members.issuer.list_users().await?.users.into_iter().find(|user| user.name == name);
+async fn show_account(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::User, Status> {
+    let (name, _) = own_account(&metad.members).await?;
+    let own = metad.members.issuer.list_users().await?.users.into_iter().find(|user| user.name == name);
     own.ok_or_else(|| refusal(AccessRefusal::NoUser { name }.failure()))
 }
 
-pub async fn set_password(members: &Members, request: v1::SetPasswordRequest) -> Result<Done, Status> {
-    let (name, stamp) = own_account(members).await?;
-    members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
-    let password = members.issuer.verifier.hash(request.password).await.map_err(refusal)?;
-    revoke(members, &[], LoginOp::User(name, UserChange::SetPassword { stamp, password, next: random() }))
-        .await
+async fn set_password(metad: ClusterRpc, request: v1::SetPasswordRequest) -> Result<Done, Status> {
+    let (name, stamp) = own_account(&metad.members).await?;
+    metad.members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
+    let password = metad.members.issuer.verifier.hash(request.password).await.map_err(refusal)?;
+    revoke(
+        &metad.members,
+        &[],
+        LoginOp::User(name, UserChange::SetPassword { stamp, password, next: random() }),
+    )
+    .await
 }
 
-pub async fn offer_totp(members: &Members) -> Result<v1::TotpOffer, Status> {
-    let (name, _) = own_account(members).await?;
+async fn offer_totp(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::TotpOffer, Status> {
+    let (name, _) = own_account(&metad.members).await?;
     in_background(move || totp::offer(&name)).await.map_err(refusal)
 }
 
-pub async fn set_totp(members: &Members, request: v1::SetTotpRequest) -> Result<Done, Status> {
-    let (name, stamp) = own_account(members).await?;
+async fn set_totp(metad: ClusterRpc, request: v1::SetTotpRequest) -> Result<Done, Status> {
+    let (name, stamp) = own_account(&metad.members).await?;
     let totp = match totp::step_of(&request.secret, &request.code, wall_ms()) {
         Some(last_step) => Some(Totp { secret: Hidden(request.secret), last_step }),
         None if request.secret.is_empty() => None,
@@ -214,8 +246,9 @@ pub async fn set_totp(members: &Members, request: v1::SetTotpRequest) -> Result<
             ));
         }
     };
-    members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
-    revoke(members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp, next: random() })).await
+    metad.members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
+    revoke(&metad.members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp, next: random() }))
+        .await
 }
 
 fn parse_provider(
@@ -248,31 +281,28 @@ fn check_size(request: &impl prost::Message) -> Result<(), Status> {
     if request.encoded_len() > SETTINGS_MAX { Err(invalid("it is larger than 32 KiB")) } else { Ok(()) }
 }
 
-pub async fn set_oidc(members: &Members, request: v1::SetOidcRequest) -> Result<Done, Status> {
+async fn set_oidc(metad: ClusterRpc, request: v1::SetOidcRequest) -> Result<Done, Status> {
     check_size(&request)?;
     let v1::SetOidcRequest { provider, client_secret, remove, request_id } = request;
     if remove {
-        return revoke(members, &request_id, LoginOp::SetProvider(None)).await;
+        return revoke(&metad.members, &request_id, LoginOp::SetProvider(None)).await;
     }
-    let roster = members.issuer.roster().await?;
+    let roster = metad.members.issuer.roster().await?;
     let provider =
         parse_provider(provider.unwrap_or_default(), client_secret, roster.logins.site.provider.as_ref())?;
     let checked = in_background(move || oidc::check(&provider).map(|()| provider)).await.map_err(refusal)?;
     let op = LoginOp::SetProvider(Some(checked.map_err(refusal)?));
     match roster.logins.site.provider {
-        Some(_) => revoke(members, &request_id, op).await,
-        None => apply(members, &request_id, op).await,
+        Some(_) => revoke(&metad.members, &request_id, op).await,
+        None => apply(&metad.members, &request_id, op).await,
     }
 }
 
-pub async fn set_certificate(
-    members: &Members,
-    request: v1::SetHttpsCertificateRequest,
-) -> Result<Done, Status> {
+async fn set_certificate(metad: ClusterRpc, request: v1::SetHttpsCertificateRequest) -> Result<Done, Status> {
     check_size(&request)?;
     let v1::SetHttpsCertificateRequest { chain_pem, key_pem, remove, request_id } = request;
     if remove {
-        return apply(members, &request_id, LoginOp::SetCertificate(None)).await;
+        return apply(&metad.members, &request_id, LoginOp::SetCertificate(None)).await;
     }
     let unusable = |cause: &str| {
         let fix = "give a current certificate with its chain, and its unencrypted key, both in PEM encoding";
@@ -282,11 +312,11 @@ pub async fn set_certificate(
     if Installed::parse(&certificate).map_err(|cause| unusable(&cause))?.expires_ms <= wall_ms() {
         return Err(unusable("it has expired"));
     }
-    apply(members, &request_id, LoginOp::SetCertificate(Some(certificate))).await
+    apply(&metad.members, &request_id, LoginOp::SetCertificate(Some(certificate))).await
 }
 
-pub async fn show_settings(members: &Members) -> Result<v1::LoginSettings, Status> {
-    let site = members.issuer.roster().await?.logins.site.clone();
+async fn show_settings(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::LoginSettings, Status> {
+    let site = metad.members.issuer.roster().await?.logins.site.clone();
     let installed = site.certificate.as_ref().map(Installed::parse).transpose().map_err(internal)?;
     Ok(v1::LoginSettings {
         provider: site.provider.map(|Provider { issuer, client_id, ca_pem, groups_claim, roles, .. }| {
@@ -298,7 +328,7 @@ pub async fn show_settings(members: &Members) -> Result<v1::LoginSettings, Statu
     })
 }
 
-pub fn read_site(members: &Members) -> Result<v1::EncodedSite, Status> {
-    members.leadership.check()?;
-    Ok(v1::EncodedSite { site: postcard::to_stdvec(&members.driver.roster().logins.site).map_err(internal)? })
+async fn read_site(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::EncodedSite, Status> {
+    metad.leadership.check()?;
+    Ok(v1::EncodedSite { site: postcard::to_stdvec(&metad.driver.roster().logins.site).map_err(internal)? })
 }

@@ -6,13 +6,15 @@ use crate::access::refuse;
 use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
+use crate::rpc::routes::Routes;
 use api::v1::{self, AlertKind, EventKind};
 use cluster::features::backups::records::{Commit, RecordEvent};
-use cluster::{AdminRequest, MetaState};
+use cluster::{MetaState, Op};
 use errors::{ErrorCode, Failure, health_codes};
 use platform::locked;
 use schema::alerts::{AlertTarget, Announced, Protocol};
 use schema::backups::Record;
+use schema::rpc;
 use std::collections::BTreeMap;
 use tonic::Status;
 use web::monitor::alerts::{self, Change, Message};
@@ -23,6 +25,13 @@ const KINDS: [(AlertKind, Protocol); 4] = [
     (AlertKind::Gotify, Protocol::Gotify),
     (AlertKind::Webhook, Protocol::Webhook),
 ];
+
+pub fn register(routes: &mut Routes) {
+    routes.unary(rpc::SetAlertTarget, set);
+    routes.unary(rpc::ListAlertTargets, list);
+    routes.unary(rpc::TestAlertTarget, test);
+    routes.unary(rpc::RemoveAlertTarget, remove);
+}
 
 /// Returns all targets by name.
 pub(super) fn targets(state: &MetaState) -> BTreeMap<String, AlertTarget> {
@@ -56,12 +65,12 @@ pub(crate) fn warning(members: &Members) -> Option<v1::HealthCheck> {
     Some(v1::HealthCheck::warning(health_codes::ALERT_UNDELIVERED, text, action))
 }
 
-pub async fn list(members: &Members) -> Result<v1::AlertTargets, Status> {
-    let all = current_targets(members).await?;
+async fn list(metad: ClusterRpc, _: v1::ListRequest) -> Result<v1::AlertTargets, Status> {
+    let all = current_targets(&metad.members).await?;
     let described = all.into_iter().map(|(name, target)| v1::AlertTarget {
         kind: KINDS.iter().find(|pair| pair.1 == target.protocol).map_or(0, |pair| pair.0.into()),
         origin: alerts::origin(&target),
-        last_error: last_error(members, &name, &target),
+        last_error: last_error(&metad.members, &name, &target),
         url_sha256: api::pki::Fingerprint::of(target.url.as_bytes()).to_string(),
         has_secret: !target.secret.is_empty(),
         has_ca: !target.ca_pem.is_empty(),
@@ -87,7 +96,7 @@ fn event(kind: EventKind, text: String) -> Option<RecordEvent> {
     Some(RecordEvent { kind: kind.to_string(), text, is_warning: false })
 }
 
-pub async fn set(rpc: &ClusterRpc, request: v1::SetAlertTargetRequest) -> Result<v1::Done, Status> {
+async fn set(metad: ClusterRpc, request: v1::SetAlertTargetRequest) -> Result<v1::Done, Status> {
     let kind = request.kind();
     let v1::SetAlertTargetRequest { name, url, from, to, user, secret, ca_pem, request_id, .. } = request;
     if !schema::backups::is_valid_name(&name) {
@@ -103,22 +112,23 @@ pub async fn set(rpc: &ClusterRpc, request: v1::SetAlertTargetRequest) -> Result
         event: event(EventKind::AlertTargetSet, format!("Set alert target {name} ({kind})")),
         ..Commit::default()
     };
-    Ok(rpc.perform(&request_id, AdminRequest::Records(commit)).await?.into_inner())
+    metad.members.submit(&request_id, Op::Records(commit)).await?;
+    Ok(v1::Done {})
 }
 
-pub async fn remove(rpc: &ClusterRpc, request: v1::NameRequest) -> Result<v1::Done, Status> {
+async fn remove(metad: ClusterRpc, request: v1::NameRequest) -> Result<v1::Done, Status> {
     let v1::NameRequest { name, request_id } = request;
     let mut commit = Commit {
         writes: [(AlertTarget::key(&name), None), (Announced::key(&name), None)].into(),
         event: event(EventKind::AlertTargetRemoved, format!("Removed alert target {name}")),
         ..Commit::default()
     };
-    if !current_targets(&rpc.members).await?.contains_key(&name) {
+    if !current_targets(&metad.members).await?.contains_key(&name) {
         // No record has this version, so only the retry of a request that has removed the target succeeds.
         commit.expected.insert(AlertTarget::key(&name), u64::MAX);
     }
-    let result = rpc.perform(&request_id, AdminRequest::Records(commit)).await;
-    result.map(tonic::Response::into_inner).map_err(|status| {
+    let result = metad.members.submit(&request_id, Op::Records(commit)).await;
+    result.map(|_| v1::Done {}).map_err(|status| {
         match api::error::detail(&status).map(|detail| detail.error_code()) {
             Some(ErrorCode::RECORD_CHANGED) => unknown(&name),
             _ => status,
@@ -127,7 +137,9 @@ pub async fn remove(rpc: &ClusterRpc, request: v1::NameRequest) -> Result<v1::Do
 }
 
 /// Sends a test message, and refuses if that fails.
-pub async fn test(members: &Members, name: &str) -> Result<v1::Done, Status> {
+async fn test(metad: ClusterRpc, request: v1::TestAlertTargetRequest) -> Result<v1::Done, Status> {
+    let members = &metad.members;
+    let name = request.name.as_str();
     let target = current_targets(members).await?.remove(name).ok_or_else(|| unknown(name))?;
     dry_run::stop()?;
     let status = members.observer.sample(members).await?.status.unwrap_or_default();

@@ -7,7 +7,7 @@
 use super::{note, targets};
 use crate::rpc::members::Members;
 use cluster::features::backups::records::Commit;
-use cluster::{AdminRequest, MetaState};
+use cluster::{MetaState, Op};
 use platform::locked;
 use schema::alerts::{AlertTarget, Announced, Problem};
 use schema::backups::Record;
@@ -167,7 +167,7 @@ impl Notifier {
             writes: [(key, Some(record.encode()))].into(),
             ..Commit::default()
         };
-        let request = self.members.driver.handle_admin_request(None, None, AdminRequest::Records(commit));
+        let request = self.members.driver.submit(None, None, Op::Records(commit));
         matches!(tokio::time::timeout(COMMIT_TIMEOUT, request).await, Ok(Ok(Some(Ok(_)))))
     }
 }

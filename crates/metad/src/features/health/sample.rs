@@ -1,13 +1,13 @@
 //! Builds the cluster's status and its samples on the leader.
 
 use crate::monitoring::{Cached, Observer, SHARED_FOR_MAX};
-use crate::rpc::execute::Content;
 use crate::rpc::members::Members;
 use api::v1::{self, ClusterSample, ClusterStatus};
-use cluster::AdminRequest;
+use cluster::Inputs;
 use cluster::core::commands::event::EventKind;
-use cluster::core::placement::pools::PoolRequest;
 use platform::{locked, wall_ms};
+use schema::calls::Method;
+use schema::rpc;
 use std::time::{Duration, Instant};
 use tonic::Status;
 use web::monitor::capacity::{self, Totals};
@@ -19,11 +19,8 @@ const SHARED_FOR: Duration = Duration::from_secs(1);
 const COST_FACTOR: u32 = 20;
 
 /// Reads from the leader's service, without confirming the leadership with a quorum.
-async fn ask<T: Content>(members: &Members, request: AdminRequest) -> Result<T, Status> {
-    match members.driver.handle_admin_request(None, None, request).await? {
-        Some(response) => response.map_err(|refusal| crate::rpc::convert::refused(&refusal)).and_then(T::of),
-        None => Err(api::error::not_leader(None)),
-    }
+async fn read<M: Method>(members: &Members, method: M) -> Result<M::Response, Status> {
+    members.call_with(method, Default::default(), Inputs::default()).await
 }
 
 impl Observer {
@@ -34,8 +31,8 @@ impl Observer {
         if crate::access::gate::principal().project().is_some() {
             return Ok(status);
         }
-        let nodes: Vec<v1::Node> = ask(members, AdminRequest::NodeList).await?;
-        let drives: Vec<v1::Drive> = ask(members, AdminRequest::DriveList).await?;
+        let nodes = read(members, rpc::ListNodes).await?.nodes;
+        let drives = read(members, rpc::ListDrives).await?.drives;
         self.diagnose(status, nodes, drives).await
     }
 
@@ -123,25 +120,25 @@ impl Observer {
     /// Also returns the CPU time that the process has used meanwhile. The elapsed time would be mostly waiting.
     async fn take_sample(&self, members: &Members) -> Result<(ClusterSample, Duration), Status> {
         let cpu_before = platform::process::cpu_time();
-        let status = ask(members, AdminRequest::ClusterStatus).await?;
-        let nodes: Vec<v1::Node> = ask(members, AdminRequest::NodeList).await?;
-        let drives: Vec<v1::Drive> = ask(members, AdminRequest::DriveList).await?;
-        let jobs = ask(members, AdminRequest::JobList).await?;
+        let status = read(members, rpc::Status).await?;
+        let nodes = read(members, rpc::ListNodes).await?.nodes;
+        let drives = read(members, rpc::ListDrives).await?.drives;
+        let jobs = read(members, rpc::ListJobs).await?.jobs;
         let usage = self.space().usage(&members.driver).await?;
         let growth_per_day = *locked(&self.growth_per_day);
-        let read = members.driver.read(move |state| {
+        let summary = members.driver.read(move |state| {
             let sizes = state.volumes().values().map(|volume| state.branches()[&volume.branch].geometry.size);
             let provisioned = sizes.fold(0, u64::saturating_add);
             let failed =
                 state.events().values().rfind(|event| matches!(event.kind, EventKind::SealAborted { .. }));
             (provisioned, state.header().last_event, failed.map(|event| event.at_ms))
         });
-        let (provisioned, last_event, snapshot_failed_ms) = read.await?;
+        let (provisioned, last_event, snapshot_failed_ms) = summary.await?;
         let totals = Totals { provisioned, growth_per_day, ..usage.totals(None) };
-        let views: Vec<v1::Pool> = ask(members, AdminRequest::Pools(PoolRequest::List)).await?;
+        let views = read(members, rpc::ListPools).await?.pools;
         let mut pools = Vec::new();
         if views.len() > 1 {
-            pools = crate::rpc::pools::describe(&usage, views, &nodes, &drives);
+            pools = crate::features::hosts::pools::describe(&usage, views, &nodes, &drives);
         }
         let status = self.add_checks(members, status).await?;
         let status = self.diagnose(status, nodes.clone(), drives.clone()).await?;

@@ -6,10 +6,11 @@ use crate::rpc::convert::{refused, request_id};
 use crate::rpc::execute::ClusterRpc;
 use api::error::refusal;
 use api::v1::{self, EventKind, JobKind};
-use cluster::{AdminRefusal, AdminRequest};
+use cluster::AdminRefusal;
 use errors::{ErrorCode, Failure};
 use proto::text::{abbreviate, list};
 use schema::procedure::{Claim, Facts, Kind, Procedure, Target};
+use schema::rpc;
 use std::collections::BTreeSet;
 use tonic::Status;
 
@@ -17,33 +18,33 @@ use tonic::Status;
 type Draft = (Procedure, Vec<String>);
 
 /// Serves `PlanProcedure`.
-pub async fn plan(rpc: &ClusterRpc, request: v1::PlanProcedureRequest) -> Result<v1::ProcedurePlan, Status> {
-    rpc.leadership.confirm().await?;
-    let (procedure, effects) = draft(rpc, request.kind(), request.node).await?;
+pub async fn plan(metad: ClusterRpc, request: v1::PlanProcedureRequest) -> Result<v1::ProcedurePlan, Status> {
+    metad.leadership.confirm().await?;
+    let (procedure, effects) = draft(&metad, request.kind(), request.node).await?;
     Ok(v1::ProcedurePlan { nodes: names(&procedure.targets), effects })
 }
 
 /// Serves `StartProcedure`.
-pub async fn start(rpc: &ClusterRpc, request: v1::StartProcedureRequest) -> Result<v1::Job, Status> {
+pub async fn start(metad: ClusterRpc, request: v1::StartProcedureRequest) -> Result<v1::Job, Status> {
     request_id(&request.request_id)?;
-    rpc.leadership.confirm().await?;
-    if let Some(job) = started_by(rpc, request.request_id.clone()).await? {
+    metad.leadership.confirm().await?;
+    if let Some(job) = started_by(&metad, request.request_id.clone()).await? {
         return Ok(job);
     }
-    let result = match draft(rpc, request.kind(), request.node).await {
-        Ok((new, _)) => store::insert(rpc, Procedure { request: request.request_id.clone(), ..new }).await,
+    let result = match draft(&metad, request.kind(), request.node).await {
+        Ok((new, _)) => store::insert(&metad, Procedure { request: request.request_id.clone(), ..new }).await,
         Err(status) => Err(status),
     };
     match result {
         Ok(job) => Ok(job),
         // A slow earlier attempt of this request may have started the job in the meantime.
-        Err(status) => started_by(rpc, request.request_id).await?.ok_or(status),
+        Err(status) => started_by(&metad, request.request_id).await?.ok_or(status),
     }
 }
 
 /// Returns the job that the request with this ID has started.
-async fn started_by(rpc: &ClusterRpc, id: Vec<u8>) -> Result<Option<v1::Job>, Status> {
-    let read = rpc.driver.read(move |state| {
+async fn started_by(metad: &ClusterRpc, id: Vec<u8>) -> Result<Option<v1::Job>, Status> {
+    let read = metad.driver.read(move |state| {
         state
             .backups()
             .values::<Procedure>()
@@ -53,12 +54,22 @@ async fn started_by(rpc: &ClusterRpc, id: Vec<u8>) -> Result<Option<v1::Job>, St
     Ok(read.await?)
 }
 
+/// Serves `CancelJob`. The leader's handler cancels all jobs but procedures.
+pub async fn cancel(metad: ClusterRpc, request: v1::CancelJobRequest) -> Result<v1::Done, Status> {
+    metad.leadership.confirm().await?;
+    if cancel_procedure(&metad, request.id).await? {
+        return Ok(v1::Done {});
+    }
+    metad.members.call(rpc::CancelJob, request).await
+}
+
 /// Asks job `id` to clean up and end. Returns false if it is not a procedure.
-pub async fn cancel(rpc: &ClusterRpc, id: u64) -> Result<bool, Status> {
+async fn cancel_procedure(metad: &ClusterRpc, id: u64) -> Result<bool, Status> {
     loop {
         let read =
-            rpc.driver.read(move |state| state.backups().get::<Procedure>(&Procedure::record_name(id)));
+            metad.driver.read(move |state| state.backups().get::<Procedure>(&Procedure::record_name(id)));
         let Some(mut stored) = read.await? else { return Ok(false) };
+        // The gate admits every operator to this call, and the leader checks no privilege for a submitted command.
         if !schema::calls::allow(&gate::principal(), "StartProcedure") {
             let failure =
                 Failure::new(ErrorCode::FORBIDDEN, format!("only an administrator may cancel job j{id}"));
@@ -73,30 +84,34 @@ pub async fn cancel(rpc: &ClusterRpc, id: u64) -> Result<bool, Status> {
         }
         stored.value.cancel = true;
         let event = (EventKind::ProcedureCancelled, "is being cancelled".into());
-        if store::write(rpc, store::commit(&stored.value, stored.version, Some(event))).await? {
+        if store::write(metad, store::commit(&stored.value, stored.version, Some(event))).await? {
             return Ok(true);
         }
     }
 }
 
-async fn draft(rpc: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft, Status> {
-    let (kind, selection) = match (kind, node.is_empty()) {
-        (JobKind::Reboot, false) => (Kind::Reboot, AdminRequest::NodeShow { node }),
-        (JobKind::Shutdown, true) => (Kind::Shutdown, AdminRequest::NodeList),
-        (JobKind::FireDrill, true) => (Kind::FireDrill, AdminRequest::NodeList),
+async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft, Status> {
+    let kind = match (kind, node.is_empty()) {
+        (JobKind::Reboot, false) => Kind::Reboot,
+        (JobKind::Shutdown, true) => Kind::Shutdown,
+        (JobKind::FireDrill, true) => Kind::FireDrill,
         _ => {
             let fix = "ask for a reboot with a node, or for a shutdown or a fire drill without one";
             return Err(refusal(Failure::usage("there is no such procedure", fix)));
         }
     };
-    rpc.driver.read(move |state| store::check_alone(state, kind)).await??;
-    let nodes: Vec<v1::Node> = rpc.ask(selection).await?;
+    metad.driver.read(move |state| store::check_alone(state, kind)).await??;
+    let nodes = if kind == Kind::Reboot {
+        vec![metad.members.call(rpc::ShowNode, v1::ShowNodeRequest { node }).await?]
+    } else {
+        metad.members.call(rpc::ListNodes, v1::ListNodesRequest {}).await?.nodes
+    };
     let ids = Vec::from_iter(nodes.iter().map(|node| node.id));
-    let facts = survey::observe(rpc, &ids, String::new()).await?;
+    let facts = survey::observe(metad, &ids, String::new()).await?;
     let (mut procedure, effects) = match (kind, nodes.first()) {
-        (Kind::Reboot, Some(node)) => reboot(rpc, node, &facts).await,
-        (Kind::Shutdown, Some(_)) => shutdown(rpc, &nodes, &facts).await,
-        (_, Some(_)) => drill(rpc, &nodes, &facts).await,
+        (Kind::Reboot, Some(node)) => reboot(metad, node, &facts).await,
+        (Kind::Shutdown, Some(_)) => shutdown(metad, &nodes, &facts).await,
+        (_, Some(_)) => drill(metad, &nodes, &facts).await,
         (_, None) => Err(not_now("the cluster has no nodes", "", "blockctl cluster join")),
     }?;
     procedure.record_hosts(&facts);
@@ -122,14 +137,14 @@ fn listing(text: &str, items: impl IntoIterator<Item = String>) -> Option<String
     (!items.is_empty()).then(|| format!("{text}: {}", abbreviate(&items)))
 }
 
-async fn reboot(rpc: &ClusterRpc, node: &v1::Node, facts: &Facts) -> Result<Draft, Status> {
+async fn reboot(metad: &ClusterRpc, node: &v1::Node, facts: &Facts) -> Result<Draft, Status> {
     let name = &node.name;
     let targets = vec![target_of(node)];
-    if let Some(cause) = survey::obstacle(rpc, Kind::Reboot, &targets, facts).await? {
+    if let Some(cause) = survey::obstacle(metad, Kind::Reboot, &targets, facts).await? {
         let fix = "correct that, or stop the affected guests and run systemctl reboot on the host";
         return Err(not_now(&format!("cannot reboot node {name} now"), &cause, fix));
     }
-    let check = survey::stop_check(rpc, node.id).await?;
+    let check = survey::stop_check(metad, node.id).await?;
     let mut effects = vec![
         format!("The host of node {name} reboots. It first stops all its guests, as for any other reboot"),
         match node.maintenance {
@@ -142,10 +157,10 @@ async fn reboot(rpc: &ClusterRpc, node: &v1::Node, facts: &Facts) -> Result<Draf
     Ok((Procedure::new(Kind::Reboot, format!("node {name}"), targets), effects))
 }
 
-async fn shutdown(rpc: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
+async fn shutdown(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
     let is_running = |node: &v1::Node| node.up || facts.host(node.id).is_some();
     let targets = Vec::from_iter(nodes.iter().filter(|node| is_running(node)).map(target_of));
-    let obstacle = survey::obstacle(rpc, Kind::Shutdown, &targets, facts).await?;
+    let obstacle = survey::obstacle(metad, Kind::Shutdown, &targets, facts).await?;
     if let Some(cause) = obstacle.or_else(|| targets.is_empty().then(|| "all nodes are down".into())) {
         let fix = "shut down all guests, unmap all volumes, and check blockctl node list";
         return Err(not_now("cannot shut down the cluster now", &cause, fix));
@@ -154,15 +169,15 @@ async fn shutdown(rpc: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result
         format!("These hosts power off, with everything that runs on them: {}", list(&names(&targets))),
         "blockd cannot switch them on again. When you do, in any order, the cluster resumes by itself".into(),
     ];
-    let roster = rpc.driver.roster();
-    let metads = roster.access.metads().values().map(|metad| metad.name.clone());
+    let roster = metad.driver.roster();
+    let metads = roster.access.metads().values().map(|enrolled| enrolled.name.clone());
     let hosts = nodes.iter().map(|node| node.name.clone()).chain(metads);
     let others = hosts.filter(|name| targets.iter().all(|target| target.name != *name));
     effects.extend(listing("These hosts run no blockd, so shut them down yourself afterwards", others));
     Ok((Procedure::new(Kind::Shutdown, "cluster".into(), targets), effects))
 }
 
-async fn drill(rpc: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
+async fn drill(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
     if let Some(cause) = &facts.illness {
         return Err(not_now("a fire drill needs a healthy cluster", cause, "blockctl status"));
     }
@@ -177,13 +192,13 @@ async fn drill(rpc: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Dr
         } else if node.drives.is_empty() || node.draining {
             Some("it accepts no replicas".to_owned())
         } else {
-            survey::obstacle(rpc, Kind::FireDrill, std::slice::from_ref(&target), facts).await?
+            survey::obstacle(metad, Kind::FireDrill, std::slice::from_ref(&target), facts).await?
         };
         if let Some(obstacle) = obstacle {
             procedure.report.push(format!("{}: skipped, because {obstacle}", node.name));
             continue;
         }
-        let check = survey::stop_check(rpc, node.id).await?;
+        let check = survey::stop_check(metad, node.id).await?;
         guests.extend(check.guests);
         single_copy.extend(check.single_copy);
         procedure.targets.push(target);

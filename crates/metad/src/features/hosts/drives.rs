@@ -7,17 +7,15 @@ use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use api::error::refusal;
 use api::v1::{self, HostAction, HostOrder};
-use cluster::AdminRequest;
-use cluster::core::placement::pools::PoolRequest;
 use cluster::features::backups::records::Commit;
 use errors::{ErrorCode, Failure};
 use proto::text::text_if;
 use proto::{DriveId, MountId};
-use schema::audit;
 use schema::backups::Record;
 use schema::hardware::Hardware;
 use schema::placement::DEFAULT_POOL;
 use schema::procedure::{Kind, Procedure};
+use schema::{audit, rpc};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tonic::Status;
@@ -26,60 +24,63 @@ const HARDWARE_INTERVAL: Duration = Duration::from_secs(5);
 /// The most characters that are stored of a model name or a serial number.
 const HARDWARE_TEXT_MAX: usize = 64;
 
-async fn find_node(rpc: &ClusterRpc, node: String) -> Result<v1::Node, Status> {
-    rpc.leadership.confirm().await?;
-    Ok(rpc.ask_one::<v1::Node>(AdminRequest::NodeShow { node }).await?.into_inner())
+async fn find_node(metad: &ClusterRpc, node: String) -> Result<v1::Node, Status> {
+    metad.members.call(rpc::ShowNode, v1::ShowNodeRequest { node }).await
 }
 
 /// Serves `ListDevices`.
-pub async fn list_devices(rpc: &ClusterRpc, node: String) -> Result<v1::HostDevices, Status> {
-    let node = find_node(rpc, node).await?;
-    Ok(v1::HostDevices { devices: orders::send(rpc, node.id, order(HostAction::ListDevices)).await?.devices })
+pub async fn list_devices(
+    metad: ClusterRpc,
+    request: v1::ListDevicesRequest,
+) -> Result<v1::HostDevices, Status> {
+    let node = find_node(&metad, request.node).await?;
+    Ok(v1::HostDevices {
+        devices: orders::send(&metad, node.id, order(HostAction::ListDevices)).await?.devices,
+    })
 }
 
 /// Serves `AddDevice`.
-pub async fn add(rpc: &ClusterRpc, mut request: v1::AddDeviceRequest) -> Result<v1::DeviceAdded, Status> {
-    let node = find_node(rpc, request.node.clone()).await?;
+pub async fn add(metad: ClusterRpc, mut request: v1::AddDeviceRequest) -> Result<v1::DeviceAdded, Status> {
+    let node = find_node(&metad, request.node.clone()).await?;
     if request.no_format && (!request.force.is_empty() || request.slices > 0) {
         return Err(refusal(Failure::usage("force and slices apply only to formatting", "leave them out")));
     }
     if request.pool == DEFAULT_POOL {
         request.pool.clear();
     }
-    let pools: Vec<v1::Pool> = rpc.ask(AdminRequest::Pools(PoolRequest::List)).await?;
+    let pools = metad.members.call(rpc::ListPools, v1::ListPoolsRequest {}).await?.pools;
     if !request.pool.is_empty() && pools.iter().all(|pool| pool.name != request.pool) {
         let failure = Failure::new(ErrorCode::NOT_FOUND, format!("pool \"{:.80}\" not found", request.pool));
         return Err(refusal(failure.fix("blockctl pool list")));
     }
     let for_device = |action| HostOrder { device: Some(request.clone()), ..order(action) };
-    orders::send(rpc, node.id, for_device(HostAction::CheckDevice)).await?;
+    orders::send(&metad, node.id, for_device(HostAction::CheckDevice)).await?;
     dry_run::stop()?;
     // The record precedes the order, because the device is formatted even if the result is lost.
     if let Some(caller) = gate::caller() {
-        rpc.driver.recorder.record(audit::Entry {
+        metad.driver.recorder.record(audit::Entry {
             object: format!("{} {}", node.name, request.path),
             detail: text_if(!request.force.is_empty(), format!("force={}", request.force)),
             result: audit::OK.into(),
             ..caller.entry
         });
     }
-    Ok(orders::send(rpc, node.id, for_device(HostAction::AddDevice)).await?.added.unwrap_or_default())
+    Ok(orders::send(&metad, node.id, for_device(HostAction::AddDevice)).await?.added.unwrap_or_default())
 }
 
 /// Serves `ReplaceDrive`.
-pub async fn replace(rpc: &ClusterRpc, request: v1::ReplaceDriveRequest) -> Result<v1::Job, Status> {
+pub async fn replace(metad: ClusterRpc, request: v1::ReplaceDriveRequest) -> Result<v1::Job, Status> {
     let v1::ReplaceDriveRequest { drive, path, serial, force } = request;
-    rpc.leadership.confirm().await?;
-    let old = rpc.ask_one::<v1::Drive>(AdminRequest::DriveShow { drive: DriveId(drive) }).await?.into_inner();
+    let old = metad.members.call(rpc::ShowDrive, v1::ShowDriveRequest { drive }).await?;
     let id = DriveId(old.id);
     let kind = Kind::Replace(old.id);
-    let note = rpc
+    let note = metad
         .driver
         .read(move |state| store::check_alone(state, kind).map(|()| state.backups().hardware_note(id)));
     let subject = format!("drive {id}{} on node {}", note.await??, old.node_name);
 
     // An earlier call may have been interrupted after it had added the device.
-    let drives: Vec<v1::Drive> = rpc.ask(AdminRequest::DriveList).await?;
+    let drives = metad.members.call(rpc::ListDrives, v1::ListDrivesRequest {}).await?.drives;
     let is_added =
         drives.iter().filter(|new| new.id != old.id && new.state() == v1::DriveState::Up).any(|new| {
             let has_serial =
@@ -95,25 +96,25 @@ pub async fn replace(rpc: &ClusterRpc, request: v1::ReplaceDriveRequest) -> Resu
             force,
             ..Default::default()
         };
-        add(rpc, new).await?;
+        add(metad.clone(), new).await?;
     }
-    store::insert(rpc, Procedure::new(kind, subject, Vec::new())).await
+    store::insert(&metad, Procedure::new(kind, subject, Vec::new())).await
 }
 
 /// Keeps the [`Hardware`] records current while this metad leads. Never returns.
-pub async fn follow_hardware(rpc: ClusterRpc) {
+pub async fn follow_hardware(metad: ClusterRpc) {
     let mut asked = BTreeMap::new();
     loop {
         tokio::time::sleep(platform::until_tick(HARDWARE_INTERVAL)).await;
-        if rpc.leadership.check().is_err() || record_hardware(&rpc, &mut asked).await.is_err() {
+        if metad.leadership.check().is_err() || record_hardware(&metad, &mut asked).await.is_err() {
             asked.clear();
         }
     }
 }
 
 /// Asks about each drive once per mount. `asked` has the mounts for which a node has replied.
-async fn record_hardware(rpc: &ClusterRpc, asked: &mut BTreeMap<DriveId, MountId>) -> Result<(), Status> {
-    let read = rpc.driver.read(|state| {
+async fn record_hardware(metad: &ClusterRpc, asked: &mut BTreeMap<DriveId, MountId>) -> Result<(), Status> {
+    let read = metad.driver.read(|state| {
         let up =
             state.drives().iter().filter(|(id, _)| state.is_whole_drive(**id) && !state.drive_down(**id));
         let up = up.filter_map(|(id, row)| {
@@ -130,7 +131,8 @@ async fn record_hardware(rpc: &ClusterRpc, asked: &mut BTreeMap<DriveId, MountId
         if asked.get(&id) == Some(&mount) {
             continue;
         }
-        let reply = orders::send(rpc, node.0, HostOrder { drive: id.0, ..order(HostAction::Identify) }).await;
+        let reply =
+            orders::send(metad, node.0, HostOrder { drive: id.0, ..order(HostAction::Identify) }).await;
         let Ok(v1::HostReply { hardware: Some(found), .. }) = reply else { continue };
         asked.insert(id, mount);
         // A disk that is about to fail may no longer identify itself.
@@ -144,7 +146,7 @@ async fn record_hardware(rpc: &ClusterRpc, asked: &mut BTreeMap<DriveId, MountId
         }
     }
     if !writes.is_empty() {
-        store::write(rpc, Commit { writes, ..Commit::default() }).await?;
+        store::write(metad, Commit { writes, ..Commit::default() }).await?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //!
 //! - [`calls`] plans, starts and cancels a reboot, a shutdown or a fire drill.
 //! - [`drives`] lists devices, adds and replaces drives, and records their hardware.
+//! - [`pools`] computes the capacity of each pool.
 //! - [`runner`] advances the stored procedures.
 //! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
 //! - `survey` observes the cluster, `orders` talks to the nodes, and `store` writes the records.
@@ -11,6 +12,22 @@ mod drive_growth;
 pub mod drives;
 pub mod examinations;
 mod orders;
+pub mod pools;
 pub mod runner;
 mod store;
 mod survey;
+
+use crate::rpc::routes::Routes;
+use schema::rpc;
+
+pub fn register(routes: &mut Routes) {
+    routes.unary(rpc::CheckStop, survey::check_stop);
+    routes.unary(rpc::GrowDrive, drive_growth::grow);
+    routes.unary(rpc::ListDevices, drives::list_devices);
+    routes.unary(rpc::AddDevice, drives::add);
+    routes.unary(rpc::ReplaceDrive, drives::replace);
+    routes.unary(rpc::ListPools, pools::list);
+    routes.unary(rpc::PlanProcedure, calls::plan);
+    routes.unary(rpc::StartProcedure, calls::start);
+    routes.unary(rpc::CancelJob, calls::cancel);
+}

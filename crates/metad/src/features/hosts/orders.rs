@@ -27,7 +27,7 @@ fn timeout(action: HostAction) -> Duration {
 
 /// Sends one order to several nodes, and returns the replies that arrive in time.
 pub async fn broadcast(
-    rpc: &ClusterRpc,
+    metad: &ClusterRpc,
     nodes: &[u32],
     order: HostOrder,
 ) -> Result<BTreeMap<u32, HostReply>, Status> {
@@ -35,17 +35,17 @@ pub async fn broadcast(
     let timeout = timeout(order.action());
     let id = platform::random_u64().map_err(internal)?;
     let order = v1::ExaminationOrder { id, host: Some(order), ..Default::default() };
-    let results = rpc.members.observer.examinations.examine_within(&nodes, order, timeout).await;
+    let results = metad.members.observer.examinations.examine_within(&nodes, order, timeout).await;
     Ok(results.nodes.into_iter().filter_map(|result| Some((result.node, result.host?))).collect())
 }
 
 /// Sends an order to one node. Fails if the node refuses it or does not reply.
-pub async fn send(rpc: &ClusterRpc, node: u32, order: HostOrder) -> Result<HostReply, Status> {
-    match broadcast(rpc, &[node], order).await?.remove(&node) {
+pub async fn send(metad: &ClusterRpc, node: u32, order: HostOrder) -> Result<HostReply, Status> {
+    match broadcast(metad, &[node], order).await?.remove(&node) {
         Some(HostReply { failure: Some(failure), .. }) => Err(refusal(failure.into())),
         Some(reply) => Ok(reply),
         None => {
-            let name = rpc.driver.read(move |state| state.node_name(NodeId(node))).await?;
+            let name = metad.driver.read(move |state| state.node_name(NodeId(node))).await?;
             let failure = Failure::new(ErrorCode::TIMEOUT, format!("node {name} has not responded"));
             Err(refusal(failure.fix("check that its blockd runs, and run the command again")))
         }

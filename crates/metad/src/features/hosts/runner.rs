@@ -3,20 +3,19 @@
 use super::orders::{self, order};
 use super::{store, survey};
 use crate::rpc::execute::ClusterRpc;
-use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, EventKind, HostAction, HostOrder};
-use cluster::AdminRequest;
 use errors::Failure;
+use proto::DriveId;
 use proto::limits::DRILL_VOLUME_SIZE;
 use proto::text::{count, text_if};
-use proto::{DriveId, RequestId};
 use schema::backups::Stored;
 use schema::placement::DEFAULT_POOL;
 use schema::procedure::{Action, Facts, Kind, OldDrive, Procedure, Stage, Target};
+use schema::rpc;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
-use tonic::{Request, Status};
+use tonic::Status;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A scratch volume that is still attached after this time is deleted by force, because its load's node has failed.
@@ -37,23 +36,23 @@ impl Default for Attempt {
 }
 
 /// Runs until the driver stops.
-pub async fn run(rpc: ClusterRpc) {
+pub async fn run(metad: ClusterRpc) {
     let mut attempts: BTreeMap<u64, Attempt> = BTreeMap::new();
     loop {
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         let mut running = Vec::new();
-        if rpc.leadership.check().is_ok() {
-            let Ok(all) = rpc.driver.read(|state| state.backups().all::<Procedure>()).await else { return };
+        if metad.leadership.check().is_ok() {
+            let Ok(all) = metad.driver.read(|state| state.backups().all::<Procedure>()).await else { return };
             running.extend(all.into_iter().filter(|stored| stored.value.is_running()));
         }
         // Time without a quorum, as after a shutdown, does not count towards the limit of a stage.
-        if running.is_empty() || rpc.leadership.confirm().await.is_err() {
+        if running.is_empty() || metad.leadership.confirm().await.is_err() {
             attempts.clear();
             continue;
         }
         for stored in running {
             let attempt = attempts.entry(stored.value.id).or_default();
-            if let Err(status) = advance(&rpc, stored, attempt).await {
+            if let Err(status) = advance(&metad, stored, attempt).await {
                 attempt.error = describe(&status);
             }
         }
@@ -65,10 +64,10 @@ fn describe(status: &Status) -> String {
         .map_or_else(|| status.message().into(), |detail| Failure::from(detail).summary())
 }
 
-async fn advance(rpc: &ClusterRpc, stored: Stored<Procedure>, attempt: &mut Attempt) -> Result<(), Status> {
+async fn advance(metad: &ClusterRpc, stored: Stored<Procedure>, attempt: &mut Attempt) -> Result<(), Status> {
     let mut procedure = stored.value.clone();
     let age = attempt.since.elapsed();
-    let facts = gather(rpc, &procedure, attempt).await?;
+    let facts = gather(metad, &procedure, attempt).await?;
     let facts = Facts { age, error: attempt.error.clone(), ..facts };
     let action = procedure.step(&facts);
     if procedure.stage != stored.value.stage {
@@ -77,25 +76,25 @@ async fn advance(rpc: &ClusterRpc, stored: Stored<Procedure>, attempt: &mut Atte
     if procedure != stored.value {
         let mut event = None;
         if !procedure.is_running() {
-            procedure.ended_ms = rpc.driver.read_with_time(|_, now_ms| now_ms).await?;
+            procedure.ended_ms = metad.driver.read_with_time(|_, now_ms| now_ms).await?;
             let job = procedure.job();
             let reason = text_if(!job.problem.is_empty(), format!("; {}", job.problem));
             event = Some((EventKind::ProcedureEnded, format!("has ended: {}{reason}", job.state())));
         }
         // The commit fails after a cancellation or a change of leader, so neither is followed by a stop.
-        if !store::write(rpc, store::commit(&procedure, stored.version, event)).await? {
+        if !store::write(metad, store::commit(&procedure, stored.version, event)).await? {
             return Ok(());
         }
     }
     match action {
-        Some(action) => perform(rpc, &procedure, &facts, action).await,
+        Some(action) => perform(metad, &procedure, &facts, action).await,
         None => Ok(()),
     }
 }
 
-async fn gather(rpc: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt) -> Result<Facts, Status> {
+async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt) -> Result<Facts, Status> {
     if let Kind::Replace(drive) = procedure.kind {
-        let read = rpc.driver.read(move |state| {
+        let read = metad.driver.read(move |state| {
             let is_draining = state.drives().get(&DriveId(drive))?.retired;
             let replicas = state.slices_of(DriveId(drive)).map(|slice| state.replicas_on(slice)).sum();
             Some(OldDrive { is_draining, replicas })
@@ -111,9 +110,9 @@ async fn gather(rpc: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt) 
         probed.sort_unstable();
         probed.dedup();
     }
-    let mut facts = survey::observe(rpc, &probed, procedure.scratch()).await?;
+    let mut facts = survey::observe(metad, &probed, procedure.scratch()).await?;
     let scratch = procedure.scratch();
-    let read = rpc.driver.read(move |state| {
+    let read = metad.driver.read(move |state| {
         let chunks = state.chunks(state.volume_named(&scratch)?.1.branch);
         let first = chunks.and_then(|chunks| chunks.iter().next());
         let holders = first
@@ -130,11 +129,11 @@ async fn gather(rpc: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt) 
             facts.obstacle = Some("it has received no replica of the scratch volume".into());
         }
         (Stage::Stop, _) => {
-            let obstacle = survey::obstacle(rpc, procedure.kind, targets, &facts).await;
+            let obstacle = survey::obstacle(metad, procedure.kind, targets, &facts).await;
             facts.obstacle = obstacle.unwrap_or_else(|status| Some(describe(&status)));
         }
         (Stage::ReadBack | Stage::Compare, Some(target)) => {
-            match prove(rpc, procedure, target, attempt).await {
+            match prove(metad, procedure, target, attempt).await {
                 Ok(proof) => facts.proof = proof,
                 Err(status) => attempt.error = describe(&status),
             }
@@ -146,7 +145,7 @@ async fn gather(rpc: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt) 
 
 /// Returns [`Facts::proof`].
 async fn prove(
-    rpc: &ClusterRpc,
+    metad: &ClusterRpc,
     procedure: &Procedure,
     target: &Target,
     attempt: &mut Attempt,
@@ -154,12 +153,13 @@ async fn prove(
     let name = procedure.scratch();
     let damage = if procedure.stage == Stage::ReadBack {
         let read = HostOrder { volume: name, writes: target.writes, ..order(HostAction::ReadBack) };
-        let lost = orders::send(rpc, target.node, read).await?.lost_writes;
+        let lost = orders::send(metad, target.node, read).await?.lost_writes;
         (lost > 0).then(|| format!("{lost} of {} acknowledged writes are missing or wrong", target.writes))
     } else {
-        let request = RequestId(proto::checksum::xxh3(attempt.comparisons, name.as_bytes()).into());
-        let found: v1::Verification =
-            rpc.ask(AdminRequest::VolumeVerify { name, request, repair: false }).await?;
+        // Each poll of one comparison must have the same ID.
+        let id = u128::from(proto::checksum::xxh3(attempt.comparisons, name.as_bytes()));
+        let request = v1::VerifyVolumeRequest { name, request_id: id.to_be_bytes().to_vec(), repair: false };
+        let found = metad.members.call(rpc::VerifyVolume, request).await?;
         if !found.finished {
             return Ok(None);
         }
@@ -175,47 +175,50 @@ async fn prove(
 }
 
 async fn perform(
-    rpc: &ClusterRpc,
+    metad: &ClusterRpc,
     procedure: &Procedure,
     facts: &Facts,
     action: Action,
 ) -> Result<(), Status> {
     let target = procedure.current().first().cloned().unwrap_or_default();
     let load = |action| HostOrder { volume: procedure.scratch(), ..order(action) };
-    let request = match action {
+    match action {
         Action::Maintenance(nodes, on) => {
             for node in nodes {
-                let node = survey::name_of(rpc, node).await?;
-                rpc.execute(&[], AdminRequest::NodeMaintenance { node, on }).await?;
+                let node = survey::name_of(metad, node).await?;
+                let request = v1::SetMaintenanceRequest { node, on, ..Default::default() };
+                metad.members.call(rpc::SetMaintenance, request).await?;
             }
-            return Ok(());
+            Ok(())
         }
-        Action::Stop => return stop(rpc, procedure, facts).await,
-        Action::CreateScratch => return create_scratch(rpc, procedure.scratch(), target.node).await,
-        Action::StartLoad => {
-            return orders::send(rpc, target.writer, load(HostAction::StartLoad)).await.map(drop);
-        }
-        Action::StopLoad => {
-            return orders::send(rpc, target.writer, load(HostAction::StopLoad)).await.map(drop);
-        }
+        Action::Stop => stop(metad, procedure, facts).await,
+        Action::CreateScratch => create_scratch(metad, procedure.scratch(), target.node).await,
+        Action::StartLoad => orders::send(metad, target.writer, load(HostAction::StartLoad)).await.map(drop),
+        Action::StopLoad => orders::send(metad, target.writer, load(HostAction::StopLoad)).await.map(drop),
         Action::DeleteScratch => {
-            let _ = orders::send(rpc, target.writer, load(HostAction::StopLoad)).await;
-            AdminRequest::VolumeDelete {
+            let _ = orders::send(metad, target.writer, load(HostAction::StopLoad)).await;
+            let request = v1::DeleteVolumeRequest {
                 name: procedure.scratch(),
-                force: (facts.age > DETACH_TIMEOUT).then(|| "the fire drill has ended".into()),
+                force: text_if(facts.age > DETACH_TIMEOUT, "the fire drill has ended"),
                 with_snapshots: true,
-                skip_trash: true,
-                allow_clones: false,
-            }
+                now: true,
+                ..Default::default()
+            };
+            metad.members.call(rpc::DeleteVolume, request).await.map(drop)
         }
-        Action::Drain(drive, retire) => AdminRequest::DriveRetire { drive: DriveId(drive), retire },
-        Action::Remove(drive) => AdminRequest::DriveRemove { drive: DriveId(drive) },
-    };
-    rpc.execute(&[], request).await.map(drop)
+        Action::Drain(drive, drain) => {
+            let request = v1::DrainDriveRequest { drive, drain, ..Default::default() };
+            metad.members.call(rpc::DrainDrive, request).await.map(drop)
+        }
+        Action::Remove(drive) => {
+            let request = v1::RemoveDriveRequest { drive, ..Default::default() };
+            metad.members.call(rpc::RemoveDrive, request).await.map(drop)
+        }
+    }
 }
 
 /// Sends all orders at once, because one of them may stop this metad's host.
-async fn stop(rpc: &ClusterRpc, procedure: &Procedure, facts: &Facts) -> Result<(), Status> {
+async fn stop(metad: &ClusterRpc, procedure: &Procedure, facts: &Facts) -> Result<(), Status> {
     let action = match procedure.kind {
         Kind::Reboot => HostAction::Reboot,
         Kind::Shutdown => HostAction::PowerOff,
@@ -224,15 +227,15 @@ async fn stop(rpc: &ClusterRpc, procedure: &Procedure, facts: &Facts) -> Result<
     };
     let mut sent = JoinSet::new();
     for &Target { node, .. } in procedure.current() {
-        let rpc = rpc.clone();
+        let metad = metad.clone();
         let order = HostOrder { basis: facts.host(node).cloned(), ..order(action) };
-        sent.spawn(async move { orders::send(&rpc, node, order).await.map(drop) });
+        sent.spawn(async move { orders::send(&metad, node, order).await.map(drop) });
     }
     sent.join_all().await.into_iter().collect()
 }
 
-async fn create_scratch(rpc: &ClusterRpc, name: String, near: u32) -> Result<(), Status> {
-    let drives: Vec<v1::Drive> = rpc.ask(AdminRequest::DriveList).await?;
+async fn create_scratch(metad: &ClusterRpc, name: String, near: u32) -> Result<(), Status> {
+    let drives = metad.members.call(rpc::ListDrives, v1::ListDrivesRequest {}).await?.drives;
     let pool = drives
         .into_iter()
         .filter(|drive| drive.node == near)
@@ -242,5 +245,5 @@ async fn create_scratch(rpc: &ClusterRpc, name: String, near: u32) -> Result<(),
     let config = Some(v1::VolumeConfig { properties, ..Default::default() });
     let request =
         v1::CreateVolumeRequest { name, size: DRILL_VOLUME_SIZE, near, config, ..Default::default() };
-    rpc.create_volume(Request::new(request)).await.map(drop)
+    metad.members.call(rpc::CreateVolume, request).await.map(drop)
 }

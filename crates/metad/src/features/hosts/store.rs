@@ -5,7 +5,7 @@ use crate::rpc::internal;
 use api::error::refusal;
 use api::v1::{self, EventKind};
 use cluster::features::backups::records::{Commit, RecordEvent, RecordRefusal};
-use cluster::{AdminRefusal, AdminRequest, MetaState};
+use cluster::{AdminRefusal, MetaState, Op};
 use errors::{ErrorCode, Failure};
 use schema::backups::Record;
 use schema::procedure::{Kind, Procedure};
@@ -41,9 +41,9 @@ pub fn commit(procedure: &Procedure, version: u64, event: Option<(EventKind, Str
 }
 
 /// Makes a commit. Returns false if another change came first.
-pub async fn write(rpc: &ClusterRpc, commit: Commit) -> Result<bool, Status> {
+pub async fn write(metad: &ClusterRpc, commit: Commit) -> Result<bool, Status> {
     let conflict = AdminRefusal::from(RecordRefusal::Conflict { key: String::new() }).failure().code;
-    match rpc.execute(&[], AdminRequest::Records(commit)).await {
+    match metad.members.submit(&[], Op::Records(commit)).await {
         Err(status) if api::error::detail(&status).is_some_and(|detail| detail.error_code() == conflict) => {
             Ok(false)
         }
@@ -65,11 +65,11 @@ pub fn check_alone(state: &MetaState, kind: Kind) -> Result<(), Status> {
 
 /// Stores a new procedure under the next job number. Two concurrent calls choose the same number, so only one of them
 /// commits, and the other then sees it.
-pub async fn insert(rpc: &ClusterRpc, new: Procedure) -> Result<v1::Job, Status> {
+pub async fn insert(metad: &ClusterRpc, new: Procedure) -> Result<v1::Job, Status> {
     let nonce = platform::random_u64().map_err(internal)?;
     loop {
         let new = new.clone();
-        let prepare = rpc.driver.read_with_time(move |state, started_ms| {
+        let prepare = metad.driver.read_with_time(move |state, started_ms| {
             check_alone(state, new.kind)?;
             let new = Procedure { id: state.header().last_job + 1, nonce, started_ms, ..new };
             let mut change = commit(&new, 0, Some((EventKind::ProcedureStarted, "has started".into())));
@@ -78,7 +78,7 @@ pub async fn insert(rpc: &ClusterRpc, new: Procedure) -> Result<v1::Job, Status>
             Ok::<_, Status>((change, new.job()))
         });
         let (change, job) = prepare.await??;
-        if write(rpc, change).await? {
+        if write(metad, change).await? {
             return Ok(job);
         }
     }

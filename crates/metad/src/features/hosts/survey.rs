@@ -2,23 +2,22 @@
 
 use super::orders::{self, order};
 use crate::rpc::execute::ClusterRpc;
-use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, HostAction, HostOrder};
-use cluster::AdminRequest;
 use proto::NodeId;
 use proto::text::{abbreviate, count, drive_id};
 use schema::procedure::{Facts, Kind, NodeFacts, Target};
-use tonic::{Request, Status};
+use schema::rpc;
+use tonic::Status;
 
 /// Returns the facts about the nodes and the cluster's health. The nodes in `probed` are asked for their state, and for
 /// their load on the volume `scratch`.
-pub async fn observe(rpc: &ClusterRpc, probed: &[u32], scratch: String) -> Result<Facts, Status> {
+pub async fn observe(metad: &ClusterRpc, probed: &[u32], scratch: String) -> Result<Facts, Status> {
     // The probe goes first, so that its time is a bound on the age of all other facts.
     let mut replies =
-        orders::broadcast(rpc, probed, HostOrder { volume: scratch, ..order(HostAction::Probe) }).await?;
-    let nodes: Vec<v1::Node> = rpc.ask(AdminRequest::NodeList).await?;
-    let drives: Vec<v1::Drive> = rpc.ask(AdminRequest::DriveList).await?;
-    let status: v1::ClusterStatus = rpc.ask(AdminRequest::ClusterStatus).await?;
+        orders::broadcast(metad, probed, HostOrder { volume: scratch, ..order(HostAction::Probe) }).await?;
+    let nodes = metad.members.call(rpc::ListNodes, v1::ListNodesRequest {}).await?.nodes;
+    let drives = metad.members.call(rpc::ListDrives, v1::ListDrivesRequest {}).await?.drives;
+    let status = metad.members.call(rpc::Status, v1::StatusRequest {}).await?;
     let mut facts = Facts { unhealthy: status.volumes_unhealthy, ..Facts::default() };
     for node in nodes {
         let host = replies.remove(&node.id).and_then(|reply| reply.state);
@@ -52,19 +51,37 @@ fn fault_of(node: &v1::Node, drives: &[v1::Drive]) -> Option<String> {
 }
 
 /// Returns the current name of a node. Requests accept `n3` too, but another node may have that as its name.
-pub async fn name_of(rpc: &ClusterRpc, node: u32) -> Result<String, Status> {
-    Ok(rpc.driver.read(move |state| state.node_name(NodeId(node))).await?)
+pub async fn name_of(metad: &ClusterRpc, node: u32) -> Result<String, Status> {
+    Ok(metad.driver.read(move |state| state.node_name(NodeId(node))).await?)
+}
+
+/// Serves `CheckStop`. It adds the needs of the metadata quorum to those of the volumes.
+pub async fn check_stop(metad: ClusterRpc, request: v1::CheckStopRequest) -> Result<v1::StopCheck, Status> {
+    let name = request.node.clone();
+    let nodes = metad.members.call(rpc::ListNodes, v1::ListNodesRequest {}).await?.nodes;
+    let roster = metad.driver.roster();
+    // A witness is a host with a metad and no node.
+    let is_node = nodes.iter().any(|node| node.name == name);
+    let witness = roster.access.metads().values().find(|enrolled| enrolled.name == name && !is_node);
+    let check = match witness {
+        Some(_) => v1::StopCheck { name, up: true, ok: true, ..Default::default() },
+        None => metad.members.call(rpc::CheckStop, request).await?,
+    };
+    let node = nodes.iter().find(|node| node.id == check.node);
+    let address = witness.map(|witness| &*witness.address).or(node.map(|node| &*node.data_address));
+    let metads = metad.members.needed_for(&check.name, address.unwrap_or_default(), &nodes).await;
+    Ok(v1::StopCheck { ok: check.ok && metads.is_empty(), metads, ..check })
 }
 
 /// Returns the result of `node ok-to-stop`.
-pub async fn stop_check(rpc: &ClusterRpc, node: u32) -> Result<v1::StopCheck, Status> {
-    let request = v1::CheckStopRequest { node: name_of(rpc, node).await? };
-    Ok(rpc.check_stop(Request::new(request)).await?.into_inner())
+pub async fn stop_check(metad: &ClusterRpc, node: u32) -> Result<v1::StopCheck, Status> {
+    let request = v1::CheckStopRequest { node: name_of(metad, node).await? };
+    check_stop(metad.clone(), request).await
 }
 
 /// Returns why the targets must not stop now, as a clause that can follow "because".
 pub async fn obstacle(
-    rpc: &ClusterRpc,
+    metad: &ClusterRpc,
     kind: Kind,
     targets: &[Target],
     facts: &Facts,
@@ -85,7 +102,7 @@ pub async fn obstacle(
         if kind == Kind::Shutdown {
             continue;
         }
-        let check = stop_check(rpc, *node).await?;
+        let check = stop_check(metad, *node).await?;
         if !check.ok {
             return Ok(Some(match check.losses.first() {
                 Some(loss) => format!("volume {} needs it ({})", loss.volume, loss.impact),
@@ -96,7 +113,7 @@ pub async fn obstacle(
     if kind != Kind::Shutdown {
         return Ok(None);
     }
-    let volumes: Vec<v1::VolumeSummary> = rpc.ask(AdminRequest::VolumeList).await?;
+    let volumes = metad.members.call(rpc::ListVolumes, v1::ListVolumesRequest {}).await?.volumes;
     let used = Vec::from_iter(volumes.into_iter().filter(|volume| volume.in_use).map(|volume| volume.name));
     Ok((!used.is_empty()).then(|| format!("guests still use these volumes: {}", abbreviate(&used))))
 }

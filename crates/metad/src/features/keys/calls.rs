@@ -3,20 +3,30 @@
 use super::{check, samples, survey};
 use crate::access::refuse;
 use crate::driver::shutting_down;
+use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
-use crate::rpc::{RpcResult, dry_run};
+use crate::rpc::routes::Routes;
 use api::v1;
-use cluster::features::keys::KeyOp;
-use cluster::{AdminRequest, MetaState};
+use cluster::features::keys::{KeyOp, key_views, needing, wrapped_keys};
+use cluster::{MetaState, Op};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{DataKeyId, WrappedKey};
+use schema::rpc;
 use std::collections::BTreeSet;
-use tonic::{Response, Status};
+use tonic::Status;
 
 /// The most keys in one Raft command, which is then about 200 KB long.
 const KEYS_PER_COMMAND: usize = 1000;
+
+pub fn register(routes: &mut Routes) {
+    routes.unary(rpc::ListKeys, list);
+    routes.unary(rpc::RotateKeys, rotate);
+    routes.unary(rpc::ExportKeys, export);
+    routes.unary(rpc::ImportKeys, import);
+    routes.unary(rpc::EraseKey, erase);
+}
 
 fn unavailable(cause: &str) -> Status {
     let fix = "blockctl key status; if there is no key file yet, create it with blockctl key generate";
@@ -27,7 +37,7 @@ fn unavailable(cause: &str) -> Status {
 pub async fn unlock(members: &Members, ids: Vec<DataKeyId>) -> Result<MetaResponse, Status> {
     let refused = |reason| Ok(MetaResponse::Refused(MetaRefusal::KeyUnavailable { reason }));
     let look_up = move |state: &MetaState| {
-        let stored = |id| state.wrapped_keys().get(&id).cloned().ok_or(id);
+        let stored = |id| wrapped_keys(state).get(&id).cloned().ok_or(id);
         BTreeSet::from_iter(ids).into_iter().map(stored).collect::<Result<Vec<_>, _>>()
     };
     let wrapped = match members.driver.read(look_up).await? {
@@ -68,90 +78,90 @@ async fn check_distributed(members: &Members) -> Result<(), Status> {
     ))
 }
 
-/// Generates a data key for the volume that `request` creates, and adds its wrapped form to the request.
-pub async fn attach_new_key(members: &Members, request: &mut AdminRequest) -> Result<(), Status> {
-    if let AdminRequest::VolumeCreate { config, .. } | AdminRequest::VolumeClone { config, .. } = request {
-        check_distributed(members).await?;
-        let wrapped = members.keys.with(|file| file.wrap(&[key_wrapping::generate()])).await;
-        config.key = wrapped.map_err(|cause| unavailable(&cause))?.pop();
+/// Generates and wraps the data key of a new volume.
+pub async fn new_key(members: &Members) -> Result<Option<WrappedKey>, Status> {
+    check_distributed(members).await?;
+    let wrapped = members.keys.with(|file| file.wrap(&[key_wrapping::generate()])).await;
+    Ok(wrapped.map_err(|cause| unavailable(&cause))?.pop())
+}
+
+async fn read_keys<T: Send + 'static>(metad: &ClusterRpc, read: fn(&MetaState) -> T) -> Result<T, Status> {
+    metad.leadership.confirm().await?;
+    metad.driver.read(read).await.map_err(shutting_down)
+}
+
+/// Wraps `wrapped` again with the newest wrapping key, and commits the result with the operation `op`.
+async fn rewrap(
+    metad: &ClusterRpc,
+    wrapped: &[WrappedKey],
+    op: fn(Vec<WrappedKey>) -> KeyOp,
+) -> Result<(), Status> {
+    for batch in wrapped.chunks(KEYS_PER_COMMAND).map(<[_]>::to_vec) {
+        let keys = metad.members.keys.with(move |file| file.wrap(&file.unwrap(&batch)?)).await;
+        let keys = keys.map_err(|cause| unavailable(&cause))?;
+        metad.members.submit(&[], Op::Keys(op(keys))).await?;
     }
     Ok(())
 }
 
-impl ClusterRpc {
-    async fn read_keys<T: Send + 'static>(&self, read: fn(&MetaState) -> T) -> Result<T, Status> {
-        self.leadership.confirm().await?;
-        self.driver.read(read).await.map_err(shutting_down)
-    }
+async fn list(metad: ClusterRpc, _: v1::ListKeysRequest) -> Result<v1::Keys, Status> {
+    let keys = read_keys(&metad, key_views).await?;
+    Ok(v1::Keys { keys, metads: check(&metad.members, true).await })
+}
 
-    /// Wraps `wrapped` again with the newest wrapping key, and commits the result with the operation `op`.
-    async fn rewrap(&self, wrapped: &[WrappedKey], op: fn(Vec<WrappedKey>) -> KeyOp) -> Result<(), Status> {
-        for batch in wrapped.chunks(KEYS_PER_COMMAND).map(<[_]>::to_vec) {
-            let keys = self.members.keys.with(move |file| file.wrap(&file.unwrap(&batch)?)).await;
-            self.execute(&[], AdminRequest::Keys(op(keys.map_err(|cause| unavailable(&cause))?))).await?;
+async fn rotate(metad: ClusterRpc, request: v1::RotateKeysRequest) -> Result<v1::KeysRotated, Status> {
+    metad.leadership.confirm().await?;
+    check_distributed(&metad.members).await?;
+    let samples = samples(&metad.members).await;
+    let is_real = dry_run::current().is_none();
+    let newest = metad.members.keys.with(move |file| {
+        file.unwrap(&samples)?;
+        if is_real && !request.rewrap_only {
+            file.rotate()?;
         }
-        Ok(())
-    }
+        // Only a wrapped key reveals the version that a key service uses.
+        Ok(file.wrap(&[key_wrapping::generate()])?.remove(0).wrapping_key)
+    });
+    let wrapping_key = newest.await.map_err(|cause| unavailable(&cause))?;
+    dry_run::stop()?;
+    let mut outdated =
+        read_keys(&metad, |state| Vec::from_iter(wrapped_keys(state).values().cloned())).await?;
+    // A key service at another address can have a different key of the same name, so its keys are always wrapped again.
+    outdated.retain(|key| key.wrapping_key != wrapping_key || wrapping_key.starts_with("vault:"));
+    rewrap(&metad, &outdated, KeyOp::Rewrap).await?;
+    outdated.retain(|key| key.wrapping_key != wrapping_key);
+    let rewrapped = outdated.len() as u64;
+    let replaced =
+        BTreeSet::from_iter(outdated.into_iter().map(|key| key.wrapping_key)).into_iter().collect();
+    Ok(v1::KeysRotated { wrapping_key, rewrapped, replaced })
+}
 
-    pub(crate) async fn keys(&self) -> RpcResult<v1::Keys> {
-        let keys = self.read_keys(MetaState::key_views).await?;
-        Ok(Response::new(v1::Keys { keys, metads: check(&self.members, true).await }))
-    }
+async fn export(metad: ClusterRpc, _: v1::ExportKeysRequest) -> Result<v1::KeyExport, Status> {
+    let export = read_keys(&metad, |state| {
+        let stored = wrapped_keys(state);
+        let text =
+            key_wrapping::export::write(stored.iter().map(|(id, key)| (key.clone(), needing(state, *id))));
+        v1::KeyExport { text, keys: stored.len() as u64 }
+    });
+    export.await
+}
 
-    pub(crate) async fn rotate(&self, args: v1::RotateKeysRequest) -> RpcResult<v1::KeysRotated> {
-        self.leadership.confirm().await?;
-        check_distributed(&self.members).await?;
-        let samples = samples(&self.members).await;
-        let is_real = dry_run::current().is_none();
-        let newest = self.members.keys.with(move |file| {
-            file.unwrap(&samples)?;
-            if is_real && !args.rewrap_only {
-                file.rotate()?;
-            }
-            // Only a wrapped key reveals the version that a key service uses.
-            Ok(file.wrap(&[key_wrapping::generate()])?.remove(0).wrapping_key)
-        });
-        let wrapping_key = newest.await.map_err(|cause| unavailable(&cause))?;
-        dry_run::stop()?;
-        let mut outdated =
-            self.read_keys(|state| Vec::from_iter(state.wrapped_keys().values().cloned())).await?;
-        // A key service at another address can have a different key of the same name, so its keys are always wrapped again.
-        outdated.retain(|key| key.wrapping_key != wrapping_key || wrapping_key.starts_with("vault:"));
-        self.rewrap(&outdated, KeyOp::Rewrap).await?;
-        outdated.retain(|key| key.wrapping_key != wrapping_key);
-        let rewrapped = outdated.len() as u64;
-        let replaced =
-            BTreeSet::from_iter(outdated.into_iter().map(|key| key.wrapping_key)).into_iter().collect();
-        Ok(Response::new(v1::KeysRotated { wrapping_key, rewrapped, replaced }))
-    }
+async fn import(metad: ClusterRpc, request: v1::KeyExport) -> Result<v1::KeysImported, Status> {
+    let wrapped = key_wrapping::export::read(&request.text).map_err(|cause| {
+        refuse(
+            ErrorCode::INVALID_KEY_EXPORT,
+            ["The keys cannot be imported", &cause.to_string(), "import another file"],
+        )
+    })?;
+    let stored = read_keys(&metad, |state| BTreeSet::from_iter(wrapped_keys(state).keys().copied())).await?;
+    check_distributed(&metad.members).await?;
+    rewrap(&metad, &wrapped, KeyOp::Import).await?;
+    let added = wrapped.iter().filter(|key| !stored.contains(&key.id)).count() as u64;
+    Ok(v1::KeysImported { keys: wrapped.len() as u64, added })
+}
 
-    pub(crate) async fn export(&self) -> RpcResult<v1::KeyExport> {
-        let export = self.read_keys(|state| {
-            let stored = state.wrapped_keys();
-            let text =
-                key_wrapping::export::write(stored.iter().map(|(id, key)| (key.clone(), state.needing(*id))));
-            v1::KeyExport { text, keys: stored.len() as u64 }
-        });
-        export.await.map(Response::new)
-    }
-
-    pub(crate) async fn import(&self, args: v1::KeyExport) -> RpcResult<v1::KeysImported> {
-        let wrapped = key_wrapping::export::read(&args.text).map_err(|cause| {
-            refuse(
-                ErrorCode::INVALID_KEY_EXPORT,
-                ["The keys cannot be imported", &cause.to_string(), "import another file"],
-            )
-        })?;
-        let stored =
-            self.read_keys(|state| BTreeSet::from_iter(state.wrapped_keys().keys().copied())).await?;
-        check_distributed(&self.members).await?;
-        self.rewrap(&wrapped, KeyOp::Import).await?;
-        let added = wrapped.iter().filter(|key| !stored.contains(&key.id)).count() as u64;
-        Ok(Response::new(v1::KeysImported { keys: wrapped.len() as u64, added }))
-    }
-
-    pub(crate) async fn erase(&self, args: v1::EraseKeyRequest) -> RpcResult<v1::Done> {
-        let key = args.id.parse().map_err(Status::invalid_argument)?;
-        self.perform(&args.request_id, AdminRequest::Keys(KeyOp::Erase(key))).await
-    }
+async fn erase(metad: ClusterRpc, request: v1::EraseKeyRequest) -> Result<v1::Done, Status> {
+    let key = request.id.parse().map_err(Status::invalid_argument)?;
+    metad.members.submit(&request.request_id, Op::Keys(KeyOp::Erase(key))).await?;
+    Ok(v1::Done {})
 }

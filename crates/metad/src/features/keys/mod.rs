@@ -6,10 +6,11 @@
 mod calls;
 pub mod file;
 
-pub use calls::{attach_new_key, unlock};
+pub use calls::{new_key, register, unlock};
 
 use crate::rpc::members::Members;
 use api::v1::MetadKeys;
+use cluster::features::keys::wrapped_keys;
 use proto::keys::WrappedKey;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Returns one stored key for each wrapping key in use.
 async fn samples(members: &Members) -> Vec<WrappedKey> {
     let samples = members.driver.read(|state| {
-        let by_name = BTreeMap::from_iter(state.wrapped_keys().values().map(|key| (&key.wrapping_key, key)));
+        let by_name = BTreeMap::from_iter(wrapped_keys(state).values().map(|key| (&key.wrapping_key, key)));
         by_name.into_values().cloned().collect()
     });
     samples.await.unwrap_or_default()

@@ -4,9 +4,11 @@
 //! measurement of the volume's current contents decides.
 
 use crate::rpc::members::Members;
-use cluster::{AdminRequest, AdminResponse, MetaState};
+use cluster::MetaState;
+use cluster::features::projects::growth_ceiling;
+use proto::VolumeId;
 use proto::limits::{VOLUME_SIZE_MAX, VOLUME_SIZE_STEP};
-use proto::{RequestId, VolumeId};
+use schema::{rpc, v1};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -37,7 +39,7 @@ fn is_full(bytes: u64, size: u64) -> bool {
 fn candidates(state: &MetaState, space: &crate::monitoring::Space) -> Vec<Candidate> {
     let candidate = |(volume, row): (&VolumeId, &cluster::Volume)| {
         let ceiling =
-            state.growth_ceiling(*volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;
+            growth_ceiling(state, *volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;
         let size = state.branches()[&row.branch].geometry.size;
         let used = space.of_volume(state, *volume)?;
         let next_size = (size + size / 4).next_multiple_of(STEP_BYTES).min(ceiling);
@@ -54,14 +56,14 @@ fn candidates(state: &MetaState, space: &crate::monitoring::Space) -> Vec<Candid
 
 /// Returns the bytes that the volume's current contents occupy.
 async fn measure(members: &Members, name: &str) -> Option<u64> {
-    let request =
-        AdminRequest::VolumeSpace { name: name.into(), request: RequestId(platform::random_u128().ok()?) };
+    let request_id = platform::random_u128().ok()?.to_be_bytes().to_vec();
+    let request = v1::MeasureVolumeRequest { name: name.into(), request_id };
     for _ in 0..POLLS_MAX {
-        match members.driver.handle_admin_request(None, None, request.clone()).await.ok()?? {
-            Ok(AdminResponse::Space(space)) if space.finished => return Some(space.referenced),
-            Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
-            Err(_) => break,
+        let space = members.call(rpc::MeasureVolume, request.clone()).await.ok()?;
+        if space.finished {
+            return Some(space.referenced);
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     None
 }
@@ -87,12 +89,12 @@ pub async fn run(members: Members) {
             }
             measured.insert(volume, (Instant::now(), size, used));
             if measure(&members, &name).await.is_some_and(|bytes| is_full(bytes, size)) {
-                let resize = AdminRequest::VolumeResize { name: name.clone(), size: next_size, shrink: None };
-                if let Ok(Some(Err(refusal))) = members.driver.handle_admin_request(None, None, resize).await
-                {
+                let resize =
+                    v1::ResizeVolumeRequest { name: name.clone(), size: next_size, ..Default::default() };
+                if let Err(status) = members.call(rpc::ResizeVolume, resize).await {
                     tracing::warn!(
                         volume = name,
-                        error = refusal.failure().message,
+                        error = status.message(),
                         "cannot grow a volume that is nearly full"
                     );
                 }

@@ -3,6 +3,7 @@
 use crate::driver::{Driver, ShuttingDown};
 use api::v1::SpaceReport;
 use cluster::MetaState;
+use cluster::features::volumes::gives_way;
 use proto::{BranchId, DriveId, Map, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,7 +90,7 @@ impl Space {
     /// Estimates the bytes of the trash that gives way to guests at the date `now_ms`, by the id of the whole drive.
     fn of_trash(&self, state: &MetaState, now_ms: u64) -> BTreeMap<u64, u64> {
         let mut all: BTreeMap<u64, u64> = BTreeMap::new();
-        let volumes = state.trash().keys().filter(|volume| state.gives_way(now_ms, **volume));
+        let volumes = state.trash().keys().filter(|volume| gives_way(state, now_ms, **volume));
         for branch in volumes.flat_map(|volume| state.branches_of(*volume)) {
             let mut by_report: BTreeMap<usize, Vec<(DriveId, u64)>> = BTreeMap::new();
             for (drive, replicas) in state.drives_of(branch) {

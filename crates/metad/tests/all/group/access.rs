@@ -1,5 +1,6 @@
 //! What each kind of client may do on metad's port.
 
+use super::volumes::{create_volumes, grant};
 use super::*;
 use api::pki::{Authority, Identity, Subject};
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
@@ -21,7 +22,7 @@ pub async fn create_user(metad: &TestMetad, name: &str, role: &str) -> Tls {
     Tls::new(api::enroll::credential(&certificates, key).unwrap()).unwrap()
 }
 
-fn node_request(request: &MetaRequest) -> v1::NodeRequest {
+pub fn node_request(request: &MetaRequest) -> v1::NodeRequest {
     v1::NodeRequest { request: postcard::to_stdvec(request).unwrap(), wall_ms: 0 }
 }
 
@@ -46,7 +47,8 @@ async fn only_administrators_administer_and_a_node_acts_only_as_itself() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     m1.init_alone().await;
-    enroll_node(&m1, "victim").await;
+    let victim = enroll_node(&m1, "victim").await;
+    create_volumes(&m1, &victim, &["v"]).await;
     let node = enroll_node(&m1, "intruder").await;
 
     let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
@@ -65,6 +67,12 @@ async fn only_administrators_administer_and_a_node_acts_only_as_itself() {
     );
     assert_eq!(code(provisioner.list_nodes(v1::ListNodesRequest {}).await), 2101);
     let shrink = v1::ResizeVolumeRequest { name: "v".into(), shrink: true, ..Default::default() };
+    let throttle =
+        v1::VolumeConfig { properties: [("iops".into(), "1000".into())].into(), ..Default::default() };
+    let throttle = v1::SetVolumeRequest { name: "v".into(), config: Some(throttle), ..Default::default() };
+    assert_eq!(code(provisioner.set_volume(throttle).await), 1007, "a volume without a grant is hidden");
+    assert_eq!(code(provisioner.resize_volume(shrink.clone()).await), 1007);
+    grant(&m1, "v", "k8s").await;
     assert_eq!(code(provisioner.resize_volume(shrink).await), 2101);
 
     // Even an administrator is neither a node nor a metad, and cannot use the calls of the local socket.

@@ -2,6 +2,7 @@
 //! use the table of roles, so that a mistake there fails the test.
 
 use super::access::create_user;
+use super::volumes::{create_volumes, grant};
 use super::*;
 use api::tokens::{ADDRESS_HEADER, CALLER_HEADER};
 use prost::Message;
@@ -13,6 +14,7 @@ const ADMINS: &str = "root admin";
 const CLUSTER_OPERATORS: &str = "root admin operator";
 const CLUSTER_VIEWERS: &str = "root admin operator viewer";
 const CLUSTER_READERS: &str = "root admin operator viewer provisioner";
+const CLUSTER_CREATORS: &str = "root admin operator provisioner";
 const ALL_ADMINS: &str = "root admin admin:lab";
 const OPERATORS: &str = "root admin operator admin:lab operator:lab";
 const CREATORS: &str = "root admin operator admin:lab operator:lab provisioner provisioner:lab";
@@ -20,6 +22,10 @@ const RECALLERS: &str = "root admin provisioner provisioner:lab";
 const VIEWERS: &str = "root admin operator viewer admin:lab operator:lab viewer:lab";
 const READERS: &str =
     "root admin operator viewer admin:lab operator:lab viewer:lab provisioner provisioner:lab";
+
+/// The volumes that exist, and that are granted to the provisioners. `lab/w` does not exist, because a snapshot of two
+/// volumes would wait for their sessions.
+const VOLUMES: [&str; 4] = ["lab/v", "lab2/v", "lab", "v"];
 
 /// The calls that name no object of a project, with their callers.
 const PLAIN_CALLS: &[(&str, &str)] = &[
@@ -133,7 +139,8 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         CreateSnapshots OPERATORS CreateSnapshotsRequest { names: [of(volume)], protect_until_ms: 1_u64, request_id: id }
         RenameVolume OPERATORS RenameVolumeRequest { name: volume, to: format!("{volume}2") }
         SetVolume OPERATORS SetVolumeRequest { name: volume, copies: 2_u32 }
-        SetVolume OPERATORS SetVolumeRequest { name: volume, config: config("expires_after=1d") }
+        SetVolume OPERATORS SetVolumeRequest { name: volume, config: config("copies=2") }
+        SetVolume ALL_ADMINS SetVolumeRequest { name: volume, config: config("expires_after=1d") }
         DeleteVolume OPERATORS DeleteVolumeRequest { name: volume }
         RestoreVolume OPERATORS RestoreVolumeRequest { name: volume }
         RestoreVolume OPERATORS RestoreVolumeRequest { name: "lab/w", to: volume }
@@ -193,9 +200,9 @@ fn limit_calls() -> Vec<Case> {
         CreateVolume CREATORS CreateVolumeRequest { name: "lab/v", config: config("class=standard") }
         CreateVolume ADMINS CreateVolumeRequest { name: "lab/v", config: config("class=high-performance") }
         CreateVolume ADMINS CreateVolumeRequest { name: "lab/v", config: config("iops=none") }
-        CloneVolume ADMINS CloneVolumeRequest { source: "lab/w", name: "lab/v", config: config("burst=1h"), request_id: id }
+        CloneVolume ADMINS CloneVolumeRequest { source: "lab/v", name: "lab/w", config: config("burst=1h"), request_id: id }
         SetVolume ADMINS SetVolumeRequest { name: "lab/v", config: config("throughput=1GB/s") }
-        SetVolume CLUSTER_OPERATORS SetVolumeRequest { name: "v", config: config("throughput=1GB/s") }
+        SetVolume CLUSTER_CREATORS SetVolumeRequest { name: "v", config: config("throughput=1GB/s") }
         RenameVolume ADMINS RenameVolumeRequest { name: "lab/v", to: "v" }
         RenameVolume ADMINS RenameVolumeRequest { name: "lab2/v", to: "lab/v" }
     }
@@ -233,14 +240,18 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
 
 /// Makes a call as a dry run, and returns its status if it fails.
 async fn send(channel: &Channel, token: Option<&str>, call: &str, message: &[u8]) -> Option<tonic::Status> {
-    let path = format!("/blockd.v1.{}{call}", if call.contains('/') { "" } else { "ClusterService/" });
+    let path = schema::calls::all()
+        .get(call)
+        .map_or_else(|| format!("/blockd.v1.ClusterService/{call}"), |known| known.path.clone());
     let frame = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat();
+    // Within one dry run, a call would miss the volume that an earlier call has deleted.
+    let run = format!("{:x}", platform::random_u128().unwrap());
     // metad closes the connections of clients that are not members after some seconds.
     for _ in 0..5 {
         let request = axum::http::Request::post(&path).header("content-type", "application/grpc");
         let request = token.into_iter().fold(request, |request, name| request.header(CALLER_HEADER, name));
         let body = tonic::body::Body::new(axum::body::Body::from(frame.clone()));
-        let request = request.header(api::dry_run::HEADER, "1").body(body).unwrap();
+        let request = request.header(api::dry_run::HEADER, run.as_str()).body(body).unwrap();
         if let Ok(response) = channel.clone().oneshot(request).await {
             return tonic::Status::from_header_map(response.headers());
         }
@@ -296,11 +307,20 @@ async fn every_call_admits_exactly_its_roles_within_their_project() {
     let m1 = start_with_projects(dir.path(), "").await;
     let standby = start(dir.path(), 2).await;
     standby.join(&m1).await;
+    let node = enroll_node(&m1, "a").await;
+    create_volumes(&m1, &node, &VOLUMES).await;
     let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
     walk("anonymous", &api::tls::channel(&m1.address, anonymous, KEEPALIVE).unwrap(), None).await;
     walk("root", &m1.socket(), None).await;
     for role in READERS.split(' ').skip(1).chain(["nbd"]) {
-        walk(role, &m1.channel(&create_user(&m1, &role.replace(':', "-"), role).await), None).await;
+        let name = role.replace(':', "-");
+        let user = create_user(&m1, &name, role).await;
+        if role.starts_with("provisioner") {
+            for volume in VOLUMES {
+                grant(&m1, volume, &name).await;
+            }
+        }
+        walk(role, &m1.channel(&user), None).await;
     }
     for role in VIEWERS.split(' ').skip(1) {
         walk(role, &m1.socket(), Some(&create_token(&m1, role).await)).await;
@@ -316,7 +336,7 @@ async fn every_call_admits_exactly_its_roles_within_their_project() {
     let unlisted = send(&m1.socket(), None, "FormatEverything", &[]).await.unwrap();
     assert_eq!(unlisted.message(), "unknown call FormatEverything");
     // This comes last, because `Examine` would wait for the node.
-    walk("node", &m1.channel(&enroll_node(&m1, "a").await), None).await;
+    walk("node", &m1.channel(&node), None).await;
     m1.stop().await;
     standby.stop().await;
 }

@@ -184,6 +184,8 @@ fn check_audit(cluster: &Cluster) -> Result<()> {
             Ok(())
         })?;
     }
+    let creations = cluster.json("audit list --action CreateVolume --object lab/web --result ok")?;
+    ensure!(creations.strings("records", "detail")?.concat().contains("size_bytes=4194304"), "{creations}");
     let head = cluster.json("audit export all.jsonl")?.string("head")?.to_owned();
     cluster.ctl("volume rename lab/web lab/www")?;
     for command in [&format!("--head {head}"), &format!("all.jsonl --head {head}"), "all.jsonl --partial"] {

@@ -1,7 +1,7 @@
 //! Delivers requests to the simulated metad, and carries out its effects.
 
 use crate::cluster::host::Input;
-use crate::cluster::metad::{HostCall, MetadEvent, Requester, Stream};
+use crate::cluster::metad::{HostCall, MetadEvent, Requester, Stream, inputs_for};
 use crate::cluster::net::{HostIndex, index_of, node_of};
 use crate::counts::{Fault, Operator};
 use crate::faults::FaultStep;
@@ -9,12 +9,12 @@ use crate::world::describe::Headline;
 use crate::world::{Scheduled, World};
 use cluster::core::recovery::CONFIG_NUMBER_GAP;
 use cluster::service::{Service, ServiceEffect, ServiceEvent};
-use cluster::{Command, MetaState, Op, Proposal, Response, Token};
+use cluster::{Command, Inputs, MetaState, Op, Proposal, Request, Response, Token};
 use node::Event;
-use prost::Message;
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::work::Work;
-use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
+use proto::{DriveId, LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
+use schema::{rpc, v1};
 use std::collections::BTreeSet;
 
 impl World {
@@ -79,8 +79,7 @@ impl World {
         if !self.metad.leader {
             return;
         }
-        self.metad.next_token += 1;
-        let t = Token(self.metad.next_token);
+        let t = self.metad.new_token();
         self.metad.tokens.insert(t, Requester { host, run_id, token });
         let from = self.hosts[host].id;
         if matches!(request, MetaRequest::Heartbeat { .. }) {
@@ -473,7 +472,7 @@ impl World {
             Fault::DriveDrained => {
                 let drives = metad.drives_of(node_of(host));
                 let drive = metad.rng.pick(&drives);
-                self.admin(cluster::AdminRequest::DriveRetire { drive, retire: true });
+                self.set_draining(drive, true);
                 self.schedule_step(Span(duration.0 * 2), FaultStep::Undrain { drive });
             }
             // These faults are counted when they take effect.
@@ -535,34 +534,56 @@ impl World {
         self.metad.faults.drop_responses.remove(&host);
     }
 
-    /// Submits an admin request with a fresh request ID.
-    pub fn admin(&mut self, request: cluster::AdminRequest) {
-        self.metad.next_token += 1;
-        let token = Token(self.metad.next_token);
-        let id = Some(RequestId(u128::from(self.metad.rng.next()) << 64 | u128::from(self.metad.rng.next())));
-        self.serve(ServiceEvent::Admin { token, id, request });
+    /// Delivers an admin request, even without a leader. It gets a fresh request ID unless it has one.
+    pub fn admin(&mut self, request: Request) {
+        let token = self.metad.new_token();
+        let fresh = self.metad.rng.request_id();
+        let id = request.id().unwrap_or(fresh);
+        self.deliver_call(token, request.with_id(Some(id)));
+    }
+
+    fn deliver_call(&mut self, token: Token, request: Request) {
+        let inputs = Inputs { new_key: self.new_key_for(&request), ..inputs_for(token) };
+        self.serve(ServiceEvent::Call { token, request: Box::new(request), dry_run: None, inputs });
+    }
+
+    /// Lets the leader, if there is one, propose a command that no call can express.
+    pub fn submit_op(&mut self, op: Op) {
+        if self.metad.leader {
+            let token = self.metad.new_token();
+            let id = Some(self.metad.rng.request_id());
+            self.serve(ServiceEvent::Submit { token, id, dry_run: None, op });
+        }
+    }
+
+    /// Starts draining a drive, or returns it to service.
+    pub fn set_draining(&mut self, drive: DriveId, drain: bool) {
+        let request = v1::DrainDriveRequest { drive: drive.0, drain, ..Default::default() };
+        self.admin(Request::new(rpc::DrainDrive, request));
     }
 
     /// Submits a request of a Kubernetes host, if there is a leader. Repetitions of a claim have the same request ID.
-    pub fn call_from_host(&mut self, call: HostCall, request: cluster::AdminRequest) {
+    pub fn call_from_host(&mut self, call: HostCall, request: Request) {
         if !self.metad.leader {
             return;
         }
-        self.metad.next_token += 1;
-        let token = Token(self.metad.next_token);
+        let token = self.metad.new_token();
         self.metad.host_calls.insert(token, call);
         let id = if let HostCall::Claim { ticket } = call { Some(RequestId(ticket.into())) } else { None };
-        self.serve(ServiceEvent::Admin { token, id, request });
+        self.deliver_call(token, request.with_id(id));
     }
 
     /// Forces a volume's migration to `host`. The guest attaches there once the request succeeds.
     pub fn force_migration(&mut self, volume: usize, host: HostIndex) {
-        let name = self.volumes[volume].name.clone();
-        let to = Some(format!("n{}", host + 1));
-        let force = Some("its guest starts there".into());
+        let request = v1::MigrateVolumeRequest {
+            name: self.volumes[volume].name.clone(),
+            to: format!("n{}", host + 1),
+            force: "its guest starts there".into(),
+            ..Default::default()
+        };
         // Register the token first, because the response may be immediate.
         self.metad.forced_starts.insert(Token(self.metad.next_token + 1), (volume, host));
-        self.admin(cluster::AdminRequest::VolumeMigrate { name, to, force });
+        self.admin(Request::new(rpc::MigrateVolume, request));
     }
 
     fn handle_admin_response(
@@ -573,9 +594,8 @@ impl World {
         self.trace.note(self.now, || format!("operator <- {response:?}"));
         match (self.metad.host_calls.remove(&token), &response) {
             (Some(HostCall::Claim { ticket }), Some(_)) => self.claim_answered(ticket),
-            (Some(HostCall::AwaitFreeze { volume }), Some(Ok(cluster::AdminResponse::Encoded(bytes)))) => {
-                let order =
-                    schema::v1::FreezeOrder::decode(bytes.as_slice()).expect("the leader sends an order");
+            (Some(HostCall::AwaitFreeze { volume }), Some(Ok(answer))) => {
+                let order = answer.message(rpc::AwaitFreeze).expect("the leader sends an order");
                 self.volumes[volume].freezer.order = order.round;
             }
             _ => {}

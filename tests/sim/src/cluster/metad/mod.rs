@@ -10,7 +10,7 @@ use crate::cluster::net::HostIndex;
 use crate::rng::Rng;
 use crate::scenario::Scenario;
 use cluster::service::Service;
-use cluster::{Command, MetaState, Op, Proposal, Response, Token};
+use cluster::{Command, Inputs, MetaState, Op, Proposal, Response, Token};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ChunkIndex, ClusterId, Configuration, Epoch, LogIndex, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -154,6 +154,13 @@ pub fn wall_ms(now: Time) -> u64 {
     START_UNIX_MS + now.0 / 1_000_000
 }
 
+/// Returns inputs whose "random" bytes differ for each call, and are the same in each run.
+pub fn inputs_for(token: Token) -> Inputs {
+    let mut inputs = Inputs::default();
+    inputs.random[..8].copy_from_slice(&token.0.to_le_bytes());
+    inputs
+}
+
 impl Metad {
     pub fn new(scenario: &Scenario, rng: Rng) -> Metad {
         Metad {
@@ -266,6 +273,11 @@ impl Metad {
     /// Describes a retention list that a drive has not acknowledged yet, if there is one.
     pub fn unacknowledged_list(&self) -> Option<String> {
         self.state.pending_retention_lists().next().map(|o| format!("{o:?}"))
+    }
+
+    fn new_token(&mut self) -> Token {
+        self.next_token += 1;
+        Token(self.next_token)
     }
 
     fn delay(&mut self) -> Span {

@@ -2,16 +2,16 @@
 
 use crate::counts::{Fault, Operator};
 use crate::faults::FaultStep;
-use crate::rng::Rng;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use crate::workload::operator::{Snapshot, SnapshotRow};
 use crate::world::{Phase, Scheduled, World};
-use cluster::core::calls::admin::{ShrinkOptions, SnapshotName, SnapshotSpec};
-use cluster::{AdminRequest, ClassChange};
+use cluster::Request;
+use cluster::features::projects::Property;
 use oracle::{Entry, SnapshotNumber};
 use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT};
-use proto::{BranchId, Generation, Span};
-use std::collections::BTreeMap;
+use proto::{BranchId, Generation, RequestId, Span};
+use schema::calls::Method;
+use schema::{rpc, v1};
 
 /// No clone is requested while this many volumes are live.
 const VOLUMES_MAX: usize = 5;
@@ -113,13 +113,13 @@ impl World {
 
     fn trash_last_volume(&mut self) {
         let Some(v) = self.live_volumes().pop() else { return };
-        self.submit_admin(AdminRequest::VolumeDelete {
+        let request = v1::DeleteVolumeRequest {
             name: self.volumes[v].name.clone(),
-            force: Some("not needed any more".into()),
+            force: "not needed any more".into(),
             with_snapshots: true,
-            skip_trash: false,
-            allow_clones: false,
-        });
+            ..Default::default()
+        };
+        self.call(rpc::DeleteVolume, request);
     }
 
     /// Returns whether all snapshots are deleted and the full threshold is at its default.
@@ -136,7 +136,7 @@ impl World {
             let names: Vec<String> =
                 self.metad.state.trash().values().map(|t| t.volume.name.clone()).collect();
             for name in names {
-                self.submit_admin(AdminRequest::VolumePurge { name });
+                self.call(rpc::PurgeVolume, v1::PurgeVolumeRequest { name, ..Default::default() });
             }
         }
         for row in &self.visible_rows() {
@@ -152,10 +152,15 @@ impl World {
     // Snapshots.
 
     /// Records a snapshot request. The snapshot must capture an instant at or after this call.
-    pub fn record_snapshot_request(&mut self, name: String, volumes: usize) -> SnapshotNumber {
+    pub fn record_snapshot_request(&mut self, name: String, volumes: usize) {
         let number = self.begin_cut();
         self.snapshots.requested.insert(name, Snapshot { number, volumes, checked: false });
-        number
+    }
+
+    /// Gives a rollback or a rewind its request ID, and records the safety snapshot that is named after that ID.
+    pub fn with_safety_snapshot(&mut self, request: Request, id: RequestId) -> Request {
+        self.record_snapshot_request(format!("before-rollback-{:08x}", id.0 >> 96), 1);
+        request.with_id(Some(id))
     }
 
     /// Tells the checker the earliest instant that a future cut may capture.
@@ -170,32 +175,40 @@ impl World {
         let group = volumes.len() > 1;
         self.counts.operator(if group { Operator::Group } else { Operator::Snapshot });
         let name = format!("s{}", self.snapshots.next + 1);
-        let number = self.record_snapshot_request(name.clone(), volumes.len());
-        let order = |v: &usize| SnapshotSpec {
-            name: SnapshotName { volume: self.volumes[*v].name.clone(), snapshot: name.clone() },
-            id: u128::from(number.0) << 32 | *v as u128,
-        };
-        let items = volumes.iter().map(order).collect();
-        let labels = BTreeMap::new();
-        self.submit_admin(AdminRequest::SnapshotCreate { items, labels, protect_until_ms: 0 });
+        self.record_snapshot_request(name.clone(), volumes.len());
+        let full_name =
+            |v: &usize| v1::SnapshotName { volume: self.volumes[*v].name.clone(), snapshot: name.clone() };
+        let names = volumes.iter().map(full_name).collect();
+        self.call(rpc::CreateSnapshots, v1::CreateSnapshotsRequest { names, ..Default::default() });
     }
 
     pub fn delete_snapshot(&mut self, row: &SnapshotRow) {
         self.counts.operator(Operator::Delete);
-        let name = self.name_of(row);
-        self.submit_admin(AdminRequest::SnapshotDelete { name });
+        let name = Some(self.name_of(row));
+        self.call(rpc::DeleteSnapshot, v1::DeleteSnapshotRequest { name, ..Default::default() });
     }
 
-    fn name_of(&self, row: &SnapshotRow) -> SnapshotName {
+    fn name_of(&self, row: &SnapshotRow) -> v1::SnapshotName {
         let volume = self.volumes[row.volume].name.clone();
-        SnapshotName { volume, snapshot: row.name.clone() }
+        v1::SnapshotName { volume, snapshot: row.name.clone() }
     }
 
     /// Submits an admin request, or drops it if metad has no leader.
-    pub fn submit_admin(&mut self, request: AdminRequest) {
+    pub fn submit_admin(&mut self, request: Request) {
         if self.metad.has_leader() {
             self.admin(request);
         }
+    }
+
+    /// Like [`World::submit_admin`], for a new request.
+    pub fn call<M: Method>(&mut self, method: M, message: M::Request) {
+        self.submit_admin(Request::new(method, message));
+    }
+
+    pub fn set_property(&mut self, name: String, property: Property, value: &str) {
+        let properties = [(property.key().into(), value.into())].into();
+        let config = Some(v1::VolumeConfig { properties, ..Default::default() });
+        self.call(rpc::SetVolume, v1::SetVolumeRequest { name, config, ..Default::default() });
     }
 
     // Resizes, clones and rollbacks.
@@ -206,7 +219,7 @@ impl World {
         let row = self.branch_of(v).and_then(|b| self.metad.state.branches().get(&b));
         if row.is_some_and(|b| b.geometry.size < size) {
             let name = self.volumes[v].name.clone();
-            self.submit_admin(AdminRequest::VolumeResize { name, size, shrink: None });
+            self.call(rpc::ResizeVolume, v1::ResizeVolumeRequest { name, size, ..Default::default() });
         }
         // Keep checking, because a metadata restore can undo a resize that no guest has seen yet.
         self.schedule_step(Span::millis(500), FaultStep::Grow { volume: v });
@@ -216,8 +229,9 @@ impl World {
     pub fn change_copies(&mut self) {
         if self.phase == Phase::Faults {
             let volume = self.random_volume();
-            let change = ClassChange { copies: Some(self.rng.pick(&[1, 2, 2, 3, 3, 4])), min_in_sync: None };
-            self.submit_admin(AdminRequest::VolumeSet { name: self.volumes[volume].name.clone(), change });
+            let name = self.volumes[volume].name.clone();
+            let copies = Some(self.rng.pick(&[1, 2, 2, 3, 3, 4]));
+            self.call(rpc::SetVolume, v1::SetVolumeRequest { name, copies, ..Default::default() });
         }
     }
 
@@ -230,9 +244,11 @@ impl World {
         let Layout { first, blocks, .. } = self.volumes[v].layout;
         let blocks = first + blocks + self.rng.below(3 * CHUNK_BLOCKS);
         let size = (blocks * BLOCK as u64).max(1 << 20);
-        let shrink = (size < from).then_some(ShrinkOptions { discard: false });
-        let request = AdminRequest::VolumeResize { name: self.volumes[v].name.clone(), size, shrink };
-        if shrink.is_some() { self.begin_offline_op(v, request) } else { self.submit_admin(request) }
+        let name = self.volumes[v].name.clone();
+        let shrink = size < from;
+        let message = v1::ResizeVolumeRequest { name, size, shrink, ..Default::default() };
+        let request = Request::new(rpc::ResizeVolume, message);
+        if shrink { self.begin_offline_op(v, request) } else { self.submit_admin(request) }
     }
 
     /// Performs a random clone, rollback, flatten, trash or delete operation.
@@ -262,7 +278,7 @@ impl World {
     /// Clones the snapshot `from`, or the current state of a random volume.
     pub fn request_clone(&mut self, from: Option<&SnapshotRow>) {
         let v = from.map_or_else(|| self.random_volume(), |r| r.volume);
-        let id = id(&mut self.rng);
+        let id = self.rng.request_id();
         let snapshots = self.metad.state.snapshots();
         let size = match from {
             Some(r) => snapshots.get(&(r.branch, r.generation)).map(|s| s.size),
@@ -276,20 +292,19 @@ impl World {
         self.snapshots.next_clone += 1;
         let name = format!("clone{}", self.snapshots.next_clone);
         if from.is_none() {
-            self.record_snapshot_request(format!("~{id:032x}"), 1);
+            // The leader names the fork point after the request ID.
+            self.record_snapshot_request(format!("~{:032x}", id.0), 1);
         }
         let source = self.volumes[v].name.clone();
-        let request = AdminRequest::VolumeClone {
+        let request = v1::CloneVolumeRequest {
             config: self.config_for(&name, Some(&source)),
             source,
-            snapshot: from.map(|r| r.name.clone()),
+            snapshot: from.map(|r| r.name.clone()).unwrap_or_default(),
             name,
-            size: (more > 0).then_some(size + more),
-            class: None,
-            prefer: None,
-            id,
+            size: if more > 0 { size + more } else { 0 },
+            ..Default::default()
         };
-        self.submit_admin(request);
+        self.submit_admin(Request::new(rpc::CloneVolume, request).with_id(Some(id)));
     }
 
     /// Flattens a random volume that has a parent, or sometimes cancels its running job.
@@ -305,10 +320,11 @@ impl World {
         let v = tied[self.rng.index(tied.len())];
         let running = self.branch_of(v).and_then(|b| self.metad.state.running_job(b));
         if let Some(job) = running.filter(|_| self.rng.permille(200)) {
-            return self.submit_admin(AdminRequest::JobCancel { job });
+            return self.call(rpc::CancelJob, v1::CancelJobRequest { id: job.0, ..Default::default() });
         }
         self.counts.operator(Operator::Flatten);
-        self.submit_admin(AdminRequest::VolumeFlatten { name: self.volumes[v].name.clone() });
+        let name = self.volumes[v].name.clone();
+        self.call(rpc::FlattenVolume, v1::FlattenVolumeRequest { name, ..Default::default() });
     }
 
     /// Rolls a volume back to a snapshot. The guest usually detaches first, since metad refuses to roll back
@@ -318,11 +334,16 @@ impl World {
         // snapshotted.
         let of = &self.volumes[row.volume].name;
         let Some(v) = self.live_volumes().into_iter().find(|v| self.volumes[*v].name == *of) else { return };
-        let safety = self.rng.permille(500).then(|| id(&mut self.rng));
+        let safety = self.rng.permille(500).then(|| self.rng.request_id());
+        let message = v1::RollbackVolumeRequest {
+            name: Some(self.name_of(row)),
+            no_safety_snapshot: safety.is_none(),
+            ..Default::default()
+        };
+        let mut request = Request::new(rpc::RollbackVolume, message);
         if let Some(id) = safety {
-            self.record_snapshot_request(format!("before-rollback-{:08x}", id >> 96), 1);
+            request = self.with_safety_snapshot(request, id);
         }
-        let request = AdminRequest::VolumeRollback { name: self.name_of(row), safety };
         if self.rng.permille(100) {
             return self.submit_admin(request);
         }
@@ -337,12 +358,11 @@ impl World {
             return;
         }
         let name = names[self.rng.index(names.len())].clone();
-        let request = if self.rng.permille(700) {
-            AdminRequest::VolumeRestore { name, to: None }
+        if self.rng.permille(700) {
+            self.call(rpc::RestoreVolume, v1::RestoreVolumeRequest { name, ..Default::default() });
         } else {
-            AdminRequest::VolumePurge { name }
-        };
-        self.submit_admin(request);
+            self.call(rpc::PurgeVolume, v1::PurgeVolumeRequest { name, ..Default::default() });
+        }
     }
 
     fn delete_volume(&mut self) {
@@ -352,20 +372,18 @@ impl World {
             return;
         }
         let force = self.rng.permille(250);
-        let request = AdminRequest::VolumeDelete {
+        let message = v1::DeleteVolumeRequest {
             name: self.volumes[v].name.clone(),
-            force: force.then(|| "not needed any more".into()),
+            force: if force { "not needed any more".into() } else { String::new() },
             with_snapshots: self.rng.permille(600),
-            skip_trash: self.rng.permille(400),
-            allow_clones: self.rng.permille(500),
+            now: self.rng.permille(400),
+            despite_clones: self.rng.permille(500),
+            ..Default::default()
         };
+        let request = Request::new(rpc::DeleteVolume, message);
         if force {
             return self.submit_admin(request);
         }
         self.begin_offline_op(v, request);
     }
-}
-
-fn id(rng: &mut Rng) -> u128 {
-    u128::from(rng.next()) << 64 | u128::from(rng.next())
 }

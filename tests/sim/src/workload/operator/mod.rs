@@ -7,7 +7,7 @@
 
 mod actions;
 
-use cluster::AdminRequest;
+use cluster::Request;
 use oracle::SnapshotNumber;
 use proto::{BranchId, Generation, Time};
 use std::collections::BTreeMap;
@@ -50,5 +50,5 @@ pub struct SnapshotRow {
 #[derive(Debug)]
 pub struct OfflineOp {
     pub(crate) until: Time,
-    pub(crate) request: AdminRequest,
+    pub(crate) request: Request,
 }

@@ -14,6 +14,7 @@ use crate::core::branches::rows::{
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::SnapshotItem;
 use crate::core::commands::validate::{check_labels, check_name};
+use crate::core::hooks::Fact;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::features::snapshots::commands::check_protection;
@@ -56,7 +57,7 @@ impl MetaState {
         check_protection(at, protect_until_ms)?;
         for item in items {
             check_name(&item.name)?;
-            self.check_snapshot_bound(item.volume, labels)?;
+            self.check_snapshot_with_features(item.volume, labels)?;
         }
         self.begin_seal(at, items, labels, protect_until_ms, SnapshotOwner::Operator)
     }
@@ -260,13 +261,13 @@ impl MetaState {
             if !s.hidden {
                 names.push(self.snapshot_name(key.0, key.1));
             }
-            self.on_point_sealed(key);
+            self.announce(Fact::Sealed(key));
         }
         if !names.is_empty() {
             self.log_event(at, EventKind::SnapshotSealed { names });
         }
         for (volume, origin) in origin {
-            self.on_run_sealed(at, volume, origin);
+            self.announce(Fact::RunSealed { at, volume, origin });
         }
     }
 
@@ -286,7 +287,7 @@ impl MetaState {
                 names.push(self.snapshot_name(branch, seal.generation));
             }
             if let Some((volume, origin)) = run {
-                self.on_run_aborted(volume, origin);
+                self.announce(Fact::RunAborted { volume, origin });
             }
             self.remove_snapshot(branch, seal.generation);
             self.views_changed(branch);

@@ -3,21 +3,22 @@
 //!
 //! See `docs/internals/consistency.md#snapshots`.
 
-use crate::core::calls::admin::{SnapshotName, SnapshotSpec};
 use crate::testing::fleet::{Fleet, Purpose, drive};
-use crate::{AdminRefusal, AdminRequest, AdminResponse, Op, ServiceEvent, SnapshotState, Token};
+use crate::testing::message_of;
+use crate::testing::requests::snapshot_name;
+use crate::{AdminRefusal, AdminResponse, Op, Request, ServiceEvent, SnapshotState, Token};
 use proto::control::SessionKind;
 use proto::{BranchId, Generation, NodeId, Span};
-use std::collections::BTreeMap;
+use schema::{rpc, v1};
 
-fn name(text: &str) -> SnapshotName {
+fn name(text: &str) -> v1::SnapshotName {
     let (volume, snapshot) = text.split_once('@').expect("volume@snapshot");
-    SnapshotName { volume: volume.into(), snapshot: snapshot.into() }
+    snapshot_name(volume, snapshot)
 }
 
-fn create(names: &[&str]) -> AdminRequest {
-    let items = names.iter().map(|n| SnapshotSpec { name: name(n), id: 5 }).collect();
-    AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
+fn create(names: &[&str]) -> Request {
+    let names = names.iter().copied().map(name).collect();
+    Request::new(rpc::CreateSnapshots, v1::CreateSnapshotsRequest { names, ..Default::default() })
 }
 
 type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
@@ -29,12 +30,8 @@ fn take_response(fleet: &mut Fleet, token: Token) -> AdminResult {
 
 /// Returns the `volume@snapshot` names in a successful response, and checks that all are sealed.
 fn sealed(response: AdminResult) -> Vec<String> {
-    match response {
-        Some(Ok(AdminResponse::Snapshots(all))) => {
-            all.into_iter().inspect(|s| assert!(s.sealed)).map(|s| s.full_name).collect()
-        }
-        other => panic!("{other:?}"),
-    }
+    let all = message_of(rpc::CreateSnapshots, response.expect("the request is answered")).snapshots;
+    all.into_iter().inspect(|s| assert!(s.sealed)).map(|s| s.full_name).collect()
 }
 
 /// Ends the session on node `n` with an unclean detach.
@@ -65,7 +62,7 @@ fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
 #[test]
 fn the_response_follows_the_seal_and_drives_get_retention_lists() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
-    let token = fleet.submit(900, create(&["v@a"]));
+    let token = fleet.begin(900, create(&["v@a"]));
     assert_eq!(take_response(&mut fleet, token), None, "the session has not sealed yet");
     fleet.run(ms(200));
     assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
@@ -81,7 +78,7 @@ fn the_response_follows_the_seal_and_drives_get_retention_lists() {
     }
     assert_eq!(fleet.state.pending_retention_lists().count(), 0);
     // A retry gets the same response and creates nothing.
-    let again = fleet.submit(900, create(&["v@a"]));
+    let again = fleet.begin(900, create(&["v@a"]));
     assert_eq!(sealed(take_response(&mut fleet, again)), ["v@a"]);
     assert_eq!(fleet.state.snapshots().len(), 1);
     fleet.assert_idle(30);
@@ -90,7 +87,7 @@ fn the_response_follows_the_seal_and_drives_get_retention_lists() {
 #[test]
 fn a_cleanly_detached_volume_is_sealed_without_a_session() {
     let (mut fleet, _) = Fleet::with_volume(3, 40);
-    let token = fleet.submit(900, create(&["v@a"]));
+    let token = fleet.begin(900, create(&["v@a"]));
     assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"], "at once");
 }
 
@@ -98,7 +95,7 @@ fn a_cleanly_detached_volume_is_sealed_without_a_session() {
 fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
     detach_uncleanly(&mut fleet, 1, branch);
-    let token = fleet.submit(900, create(&["v@a"]));
+    let token = fleet.begin(900, create(&["v@a"]));
     let took = fleet.until("sealed", 5, |fleet| {
         fleet.state.snapshots().values().all(|s| s.state == SnapshotState::Sealed)
     });
@@ -113,7 +110,7 @@ fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
     // The leader has only just examined this branch, and must not wait for its next periodic pass.
     fleet.seals_stalled = true;
-    let token = fleet.submit(900, create(&["v@a"]));
+    let token = fleet.begin(900, create(&["v@a"]));
     fleet.run(ms(50));
     detach_uncleanly(&mut fleet, 1, branch);
     fleet.seals_stalled = false;
@@ -125,7 +122,7 @@ fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
 fn a_stalled_seal_is_aborted_after_five_seconds() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
     fleet.seals_stalled = true;
-    let token = fleet.submit(900, create(&["v@a"]));
+    let token = fleet.begin(900, create(&["v@a"]));
     fleet.run(ms(4_800));
     assert_eq!(take_response(&mut fleet, token), None);
     fleet.run(ms(500));
@@ -146,7 +143,7 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
         assert_eq!(fleet.state.branches()[&branch].unsealed, Generation(2));
     }
     fleet.seals_stalled = false;
-    let token = fleet.submit(901, create(&["v@a"]));
+    let token = fleet.begin(901, create(&["v@a"]));
     fleet.run(ms(200));
     assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
 }
@@ -155,15 +152,15 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
 fn concurrent_snapshots_of_a_volume_are_sealed_in_turn() {
     let (mut fleet, _) = Fleet::with_guest(3, 40);
     let tokens: Vec<Token> =
-        (0..4).map(|i| fleet.submit(900 + i, create(&[&format!("v@s{i}") as &str]))).collect();
+        (0..4).map(|i| fleet.begin(900 + i, create(&[&format!("v@s{i}") as &str]))).collect();
     fleet.run(ms(1_000));
     for (i, token) in tokens.into_iter().enumerate() {
         assert_eq!(sealed(take_response(&mut fleet, token)), [format!("v@s{i}")]);
     }
     fleet.seals_stalled = true;
-    let first = fleet.submit(910, create(&["v@x"]));
+    let first = fleet.begin(910, create(&["v@x"]));
     fleet.run(ms(300));
-    let second = fleet.submit(911, create(&["v@y"]));
+    let second = fleet.begin(911, create(&["v@y"]));
     fleet.run(ms(5_500));
     assert!(matches!(take_response(&mut fleet, first), Some(Err(AdminRefusal::SealAborted { .. }))));
     assert_eq!(take_response(&mut fleet, second), None, "the second seal has its own timeout");
@@ -184,7 +181,7 @@ fn a_group_is_sealed_together_or_aborted_after_five_seconds() {
     let all = |s: &str| [format!("x@{s}"), format!("y@{s}"), format!("z@{s}")];
     let order = |fleet: &mut Fleet, id, s: &str| {
         let names = all(s);
-        fleet.submit(id, create(&names.each_ref().map(String::as_str)))
+        fleet.begin(id, create(&names.each_ref().map(String::as_str)))
     };
     let token = order(&mut fleet, 900, "a");
     fleet.run(ms(500));
@@ -211,18 +208,17 @@ fn deleting_a_volume_aborts_the_seal_of_its_group() {
     fleet.guest(2, y);
     fleet.run(Span::secs(1));
     fleet.seals_stalled = true;
-    let token = fleet.submit(900, create(&["x@a", "y@a"]));
+    let token = fleet.begin(900, create(&["x@a", "y@a"]));
     fleet.run(ms(100));
     assert!(fleet.state.branches()[&y].sealing.is_some());
-    let name = "x".to_owned();
-    let delete = AdminRequest::VolumeDelete {
-        name,
-        force: Some("no".into()),
+    let delete = v1::DeleteVolumeRequest {
+        name: "x".into(),
+        force: "no".into(),
         with_snapshots: true,
-        skip_trash: true,
-        allow_clones: false,
+        now: true,
+        ..Default::default()
     };
-    fleet.admin(delete).expect("by force");
+    fleet.call(rpc::DeleteVolume, delete).expect("by force");
     fleet.seals_stalled = false;
     fleet.run(Span::secs(1));
     assert!(fleet.state.snapshots().is_empty(), "a group is sealed completely or not at all");
@@ -237,14 +233,14 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
     fleet.guest(1, x);
     fleet.attach(2, y, SessionKind::Guest, false);
     detach_uncleanly(&mut fleet, 2, y);
-    let token = fleet.submit(900, create(&["x@a", "y@a"]));
+    let token = fleet.begin(900, create(&["x@a", "y@a"]));
     assert_eq!(fleet.state.snapshots().len(), 0, "x is not paused while y has no session");
     fleet.run(Span::secs(4));
     assert_eq!(sealed(take_response(&mut fleet, token)), ["x@a", "y@a"]);
     // If a session's node is unresponsive, the request is refused before any seal starts.
     fleet.kill(1);
     fleet.run(ms(1_500));
-    let token = fleet.submit(901, create(&["x@b", "y@b"]));
+    let token = fleet.begin(901, create(&["x@b", "y@b"]));
     fleet.run(Span::secs(9));
     assert!(fleet.state.branches().values().all(|b| b.generation == Generation(2)));
     fleet.run(Span::secs(2));
@@ -256,12 +252,12 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
 fn a_new_leader_resends_pending_lists_and_continues_seals() {
     let (mut fleet, _) = Fleet::with_guest(3, 40);
     fleet.updates_lost = true;
-    let token = fleet.submit(900, create(&["v@a"]));
+    let token = fleet.begin(900, create(&["v@a"]));
     fleet.run(ms(300));
     assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
     assert_eq!(fleet.state.pending_retention_lists().count(), 3);
     fleet.seals_stalled = true;
-    let token = fleet.submit(901, create(&["v@b"]));
+    let token = fleet.begin(901, create(&["v@b"]));
     fleet.run(ms(300));
     fleet.event(ServiceEvent::LostLeader);
     assert_eq!(fleet.admin_responses.remove(&token), Some(Some(Err(AdminRefusal::OutcomeUnknown))));
@@ -270,7 +266,7 @@ fn a_new_leader_resends_pending_lists_and_continues_seals() {
     fleet.run(ms(300));
     assert_eq!(fleet.state.pending_retention_lists().count(), 0, "the new leader resends the lists");
     // The client retries with the same request id.
-    let token = fleet.submit(901, create(&["v@b"]));
+    let token = fleet.begin(901, create(&["v@b"]));
     fleet.run(ms(300));
     assert_eq!(take_response(&mut fleet, token), None);
     fleet.seals_stalled = false;
@@ -283,7 +279,7 @@ fn a_new_leader_resends_pending_lists_and_continues_seals() {
 fn a_retention_list_is_resent_every_ten_seconds_and_when_a_watch_opens() {
     let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.updates_lost = true;
-    fleet.submit(900, create(&["v@a"]));
+    fleet.begin(900, create(&["v@a"]));
     fleet.run(Span::secs(5));
     fleet.updates_lost = false;
     fleet.run(Span::secs(3));
@@ -293,7 +289,7 @@ fn a_retention_list_is_resent_every_ten_seconds_and_when_a_watch_opens() {
     // A node that was down receives only the newest list when it returns.
     fleet.kill(3);
     for i in 0..5 {
-        fleet.submit(910 + i, create(&[&format!("v@s{i}") as &str]));
+        fleet.begin(910 + i, create(&[&format!("v@s{i}") as &str]));
     }
     fleet.run(Span::secs(60));
     assert_eq!(fleet.state.pending_retention_lists().map(|(d, ..)| d).collect::<Vec<_>>(), [drive(3)]);
@@ -309,7 +305,7 @@ fn a_lost_seal_notification_is_resent() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
     fleet.run(Span::secs(1));
     fleet.seals_stalled = true;
-    fleet.submit(900, create(&["v@a"]));
+    fleet.begin(900, create(&["v@a"]));
     // Drop the notification, so that the session keeps writing to the previous head.
     let views = fleet.nodes[&NodeId(1)].views;
     fleet.node_mut(1).inbox.clear();

@@ -6,85 +6,106 @@
 //! arrived. It is then handled as usual.
 //!
 //! A guest whose node is down never detaches. The request then asks for a maintenance session, which takes the
-//! volume over under the same conditions as for a resync.
+//! volume over under the same conditions as for a resync. A dry run only assumes that takeover.
 
 mod clients;
 
-use crate::core::calls::admin::{AdminRequest, SnapshotName};
-use crate::core::calls::ids::Token;
-use crate::core::calls::lookup::find_node;
-use crate::service::Service;
+use crate::core::calls::call::Call;
+use crate::core::commands::command::Op;
+use crate::core::leader::Core;
+use crate::core::placement::planner::GUEST_GRACE;
+use crate::core::sessions::in_use::Part;
 use crate::state::MetaState;
 use proto::control::SessionState;
 use proto::limits::DISCONNECT_NOTICE_DELAY;
-use proto::{BranchId, RequestId, Span, Time};
+use proto::{BranchId, NodeId, Span, Time, VolumeId};
 
 /// The longest delay. It is below the 5 s after which a client gives up on a metad and sends its request again.
 const WAIT_TIMEOUT: Span = Span::secs(4);
 
-/// An administrative request, and when it arrived.
-#[derive(Debug)]
-pub(crate) struct Arrival {
-    pub(crate) token: Token,
-    pub(crate) id: Option<RequestId>,
-    pub(crate) request: AdminRequest,
-    pub(crate) at: Time,
+/// Returns whether a sign of life at `seen` shows that its sender was still running after the call had arrived.
+fn was_running(call: &Call, seen: Option<Time>) -> bool {
+    seen.is_some_and(|at| at >= call.since + DISCONNECT_NOTICE_DELAY)
 }
 
-/// The delayed requests, oldest first.
-#[derive(Debug, Default)]
-pub(crate) struct DelayedRequests(Vec<Arrival>);
-
-impl DelayedRequests {
-    pub(crate) fn next_wake(&self) -> Time {
-        self.0.first().map_or(Time::NEVER, |oldest| oldest.at + WAIT_TIMEOUT)
+impl Core {
+    fn deadline(&self, call: &Call, must_wait: bool) -> Option<Time> {
+        let deadline = call.since + WAIT_TIMEOUT;
+        (must_wait && self.now < deadline).then_some(deadline)
     }
-}
 
-impl Service {
-    /// Queues the request if it has to wait, refuses it if a guest may be unreported, and returns it otherwise.
-    pub(crate) fn delay_while_closing(&mut self, state: &MetaState, arrival: Arrival) -> Option<Arrival> {
-        let running = |seen: Option<Time>| seen.is_some_and(|at| at >= arrival.at + DISCONNECT_NOTICE_DELAY);
-        let names: &[String] = match &arrival.request {
-            AdminRequest::VolumeDelete { name, force: None, .. }
-            | AdminRequest::VolumeRename { name, .. }
-            | AdminRequest::VolumeResize { name, shrink: Some(_), .. }
-            | AdminRequest::VolumeRollback { name: SnapshotName { volume: name, .. }, .. } => {
-                std::slice::from_ref(name)
-            }
-            AdminRequest::VolumeRewind { names, .. } => names,
-            _ => &[],
-        };
-        let branches: Vec<BranchId> =
-            names.iter().filter_map(|name| Some(state.volume_named(name)?.1.branch)).collect();
+    /// Returns until when the call should wait for the guests of live volumes to stop, and for the clients of `part`.
+    pub(crate) fn wait_for_guests(
+        &mut self,
+        state: &MetaState,
+        call: &Call,
+        volumes: &[VolumeId],
+        part: Part,
+    ) -> Option<Time> {
+        let branches = Vec::from_iter(volumes.iter().map(|volume| state.volumes()[volume].branch));
         let guest = |branch: &BranchId| Some((*branch, state.branches()[branch].guest()?.node));
-        let may_be_stopping = match &arrival.request {
-            AdminRequest::NodeRemove { node } => find_node(state, node).is_ok_and(|node| {
-                !state.node_down(node) && !running(self.liveness.heartbeats.get(&node).map(|last| last.at))
-            }),
-            _ => branches
-                .iter()
-                .filter_map(guest)
-                .any(|(branch, node)| state.node_down(node) || !running(self.guest_last_seen(state, branch))),
-        };
+        let may_be_stopping = branches.iter().filter_map(guest).any(|(branch, node)| {
+            state.node_down(node) || !was_running(call, self.guest_last_seen(state, branch))
+        });
         // The user has not asked for the seal of a rewind point, so it must not make the request fail.
         let is_recording = branches.iter().any(|branch| self.is_recording(state, *branch));
-        let must_wait = may_be_stopping || is_recording || self.awaits_clients(state, &arrival);
-        if !must_wait || self.now >= arrival.at + WAIT_TIMEOUT {
-            if self.now > arrival.at {
-                for branch in branches {
-                    self.planner.release_session(branch);
-                }
-            }
-            return Some(arrival);
+        let must_wait =
+            may_be_stopping || is_recording || self.wait_for_clients(state, call, volumes, part).is_some();
+        let deadline = self.deadline(call, must_wait);
+        if call.is_dry_run {
+            self.assume_takeovers(state, call, &branches);
+            return deadline;
         }
-        for (branch, node) in branches.iter().filter_map(guest) {
-            if state.node_down(node) && self.now == arrival.at {
+        // The maintenance session is requested once, and is no longer needed when the wait ends.
+        let has_waited = self.now > call.since;
+        for branch in branches {
+            if deadline.is_none() && has_waited {
+                self.planner.release_session(branch);
+            } else if !has_waited && guest(&branch).is_some_and(|(_, node)| state.node_down(node)) {
                 self.planner.want_session(branch, self.now);
             }
         }
-        self.delayed.0.push(arrival);
-        None
+        deadline
+    }
+
+    /// Lets a dry run continue as if maintenance sessions had taken the branches from lost guests, and had closed them.
+    fn assume_takeovers(&mut self, state: &MetaState, call: &Call, branches: &[BranchId]) {
+        for &branch in branches {
+            let row = &state.branches()[&branch];
+            if row.guest().is_some_and(|guest| self.has_lost_guests(state, guest.node)) {
+                self.assume(call.token, Op::Detach { branch, epoch: row.epoch, clean: true });
+            }
+        }
+    }
+
+    /// Returns whether the planner would let maintenance sessions displace the node's guests.
+    fn has_lost_guests(&self, state: &MetaState, node: NodeId) -> bool {
+        let Some(row) = state.nodes().get(&node).filter(|row| row.down.is_some()) else { return false };
+        let down_for = Span::millis(self.uptime_ms().saturating_sub(row.down_uptime_ms));
+        down_for >= GUEST_GRACE && !self.liveness.is_reached(self.now, state, node)
+    }
+
+    /// Returns until when the call should wait for the report that the clients of `part` of live volumes have left.
+    pub(crate) fn wait_for_clients(
+        &mut self,
+        state: &MetaState,
+        call: &Call,
+        volumes: &[VolumeId],
+        part: Part,
+    ) -> Option<Time> {
+        let (node, view) = volumes.iter().find_map(|volume| {
+            // The heartbeats tell sooner whether a guest with a session is still running.
+            let has_guest = state.branches()[&state.volumes()[volume].branch].guest().is_some();
+            state.client_of(*volume, part).filter(|_| !has_guest || matches!(part, Part::Snapshot(_)))
+        })?;
+        let must_wait = self.may_leave(state, call, node, view);
+        self.deadline(call, must_wait)
+    }
+
+    /// Returns until when the call should wait for a node that may just have stopped to be marked down.
+    pub(crate) fn wait_for_node(&self, state: &MetaState, call: &Call, node: NodeId) -> Option<Time> {
+        let seen = self.liveness.heartbeats.get(&node).map(|last| last.at);
+        self.deadline(call, !state.node_down(node) && !was_running(call, seen))
     }
 
     /// Returns the time of the latest heartbeat from the branch's guest session, if that shows it to have clients.
@@ -93,12 +114,5 @@ impl Service {
         let node = row.guest()?.node;
         self.session_status(branch, row).filter(|status| status.state != SessionState::Closing)?;
         Some(self.liveness.heartbeats.get(&node)?.at)
-    }
-
-    /// Examines the delayed requests again. After the loss of leadership, this redirects them.
-    pub(crate) fn maintain_delayed(&mut self, state: &MetaState) {
-        for arrival in std::mem::take(&mut self.delayed.0) {
-            self.admin_request(state, arrival);
-        }
     }
 }

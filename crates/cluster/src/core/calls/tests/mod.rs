@@ -2,3 +2,5 @@
 
 mod closing;
 mod dry_run;
+mod privileges;
+mod retries;

@@ -1,10 +1,15 @@
 //! All wall clocks jump together, forwards or backwards, and no timer is misled.
 
-use crate::core::calls::admin::SnapshotName;
-use crate::testing::fleet::{Fleet, delete_request, snapshot_request};
-use crate::{AdminRefusal, AdminRequest, AdminResponse};
+use crate::AdminRefusal;
+use crate::testing::DONE;
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{
+    attach_policy_request, delete_request, delete_snapshot_request, policy_request, snapshot_message,
+    snapshot_name, snapshot_request, takeover_request,
+};
 use errors::ErrorCode;
 use proto::{NodeId, Span};
+use schema::{rpc, v1};
 
 const MINUTE: u64 = 60_000;
 const YEAR: u64 = 365 * 24 * 60 * MINUTE;
@@ -25,12 +30,8 @@ fn boot_with_clock(fleet: &mut Fleet, clock_ahead_ms: u64, run_minutes: u64) {
 }
 
 fn attach_policy(fleet: &mut Fleet) {
-    let schedules = vec!["*/10 * * * *".into()];
-    let retention = schedule::Retention { last: 2, ..Default::default() };
-    fleet
-        .admin(AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention })
-        .expect("valid");
-    fleet.admin(AdminRequest::PolicyAttach { name: "p".into(), volume: "v".into() }).expect("attached");
+    fleet.admin(policy_request("p", "*/10 * * * *", 0, 2)).expect("valid");
+    fleet.admin(attach_policy_request("p", "v")).expect("attached");
 }
 
 /// Returns the slots of the scheduled snapshots, in the order of creation.
@@ -38,12 +39,9 @@ fn slots(fleet: &Fleet) -> Vec<u64> {
     fleet.state.snapshots().values().filter_map(|snapshot| Some(snapshot.policy?.slot_ms)).collect()
 }
 
-fn protect(fleet: &mut Fleet, until_ms: u64) -> Result<AdminResponse, AdminRefusal> {
-    fleet.admin(AdminRequest::SnapshotProtect { name: snapshot_name(), until_ms, force: None })
-}
-
-fn snapshot_name() -> SnapshotName {
-    SnapshotName { volume: "v".into(), snapshot: "s".into() }
+fn protect(fleet: &mut Fleet, until_ms: u64) -> Result<v1::Done, AdminRefusal> {
+    let name = Some(snapshot_name("v", "s"));
+    fleet.call(rpc::ProtectSnapshot, v1::ProtectSnapshotRequest { name, until_ms, ..Default::default() })
 }
 
 #[test]
@@ -56,9 +54,7 @@ fn the_trash_retains_a_volume_for_its_time_whatever_the_clock_shows() {
         boot_with_clock(&mut fleet, at_deletion, 0);
         fleet.admin(delete_request("v", false, false)).expect("deleted");
         boot_with_clock(&mut fleet, afterwards, 5);
-        let Ok(AdminResponse::Trash(listed)) = fleet.admin(AdminRequest::TrashList) else {
-            panic!("no list")
-        };
+        let listed = fleet.read(rpc::ListTrash).volumes;
         assert!(listed[0].until_ms.abs_diff(fleet.wall_ms() + 5 * MINUTE) < MINUTE, "{listed:?}");
         assert!(!fleet.event_messages("ClockJumped").is_empty());
         // The time that has passed survives a restart.
@@ -98,11 +94,11 @@ fn a_jump_does_not_reset_flap_damping() {
 #[test]
 fn a_jump_does_not_end_a_protection() {
     let mut fleet = fleet(3);
-    fleet.admin(snapshot_request("v", "s", 1)).expect("sealed at once");
+    fleet.admin(snapshot_request("v", "s")).expect("sealed at once");
     let until_ms = fleet.wall_ms() + 5 * MINUTE;
     protect(&mut fleet, until_ms).expect("protected");
     boot_with_clock(&mut fleet, RIGHT + YEAR, 1);
-    let delete = || AdminRequest::SnapshotDelete { name: snapshot_name() };
+    let delete = || delete_snapshot_request("v", "s");
     for request in [delete(), delete_request("v", true, false)] {
         assert_eq!(
             fleet.admin(request).map_err(|refusal| refusal.code()),
@@ -116,23 +112,23 @@ fn a_jump_does_not_end_a_protection() {
         "that would shorten it"
     );
     fleet.run(Span::secs(4 * 60));
-    assert_eq!(fleet.admin(delete()), Ok(AdminResponse::Done));
+    assert_eq!(fleet.admin(delete()), DONE);
 }
 
 #[test]
 fn a_protection_date_in_the_past_is_refused() {
     let mut fleet = fleet(3);
-    fleet.admin(snapshot_request("v", "s", 1)).expect("sealed at once");
+    fleet.admin(snapshot_request("v", "s")).expect("sealed at once");
     let past = fleet.wall_ms() - 1;
     assert_eq!(
         protect(&mut fleet, past).map_err(|refusal| refusal.code()),
         Err(ErrorCode::PROTECTION_IN_PAST)
     );
-    let mut create = snapshot_request("v", "t", 2);
-    if let AdminRequest::SnapshotCreate { protect_until_ms, .. } = &mut create {
-        *protect_until_ms = past;
-    }
-    assert_eq!(fleet.admin(create).map_err(|refusal| refusal.code()), Err(ErrorCode::PROTECTION_IN_PAST));
+    let create = v1::CreateSnapshotsRequest { protect_until_ms: past, ..snapshot_message("v", "t") };
+    assert_eq!(
+        fleet.call(rpc::CreateSnapshots, create).map_err(|refusal| refusal.code()),
+        Err(ErrorCode::PROTECTION_IN_PAST)
+    );
 }
 
 #[test]
@@ -168,9 +164,7 @@ fn a_jump_does_not_extend_a_migration_permit() {
     let mut fleet = fleet(3);
     let branch = fleet.state.volume_named("v").expect("created").1.branch;
     fleet.guest(1, branch);
-    let to = Some("node-2".into());
-    let force = Some("test".into());
-    fleet.admin(AdminRequest::VolumeMigrate { name: "v".into(), to, force }).expect("permitted");
+    fleet.admin(takeover_request("v", "node-2")).expect("permitted");
     boot_with_clock(&mut fleet, RIGHT - YEAR, 10);
     assert!(fleet.try_guest(2, branch).is_some(), "the permit has expired");
 }

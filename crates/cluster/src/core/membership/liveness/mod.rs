@@ -16,9 +16,9 @@ pub(crate) mod speed;
 use crate::core::branches::rows::Phase;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
+use crate::core::leader::Core;
 use crate::core::membership::flapping::hold_down;
 use crate::core::membership::rows::DownCause;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{DriveStatus, SessionState, SessionStatus, WatchUpdate};
@@ -128,7 +128,7 @@ fn check_interval(period: Span) -> Span {
     Span(period.0 / 4)
 }
 
-impl Service {
+impl Core {
     /// Restarts the listening period if this process was paused. Heartbeats that it missed meanwhile are no
     /// evidence of a failure.
     pub(crate) fn notice_own_stall(&mut self, state: &MetaState, before: Time) {

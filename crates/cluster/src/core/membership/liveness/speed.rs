@@ -2,8 +2,8 @@
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
+use crate::core::leader::Core;
 use crate::core::placement::pools::PoolOp;
-use crate::service::Service;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::text::{abbreviate, count};
@@ -15,7 +15,7 @@ const CHECK_INTERVAL: Span = Span::secs(2);
 const MARK_MIN: Span = Span::secs(3600);
 const MARK_MAX: Span = Span::secs(7 * 86_400);
 
-impl Service {
+impl Core {
     /// Returns the flush latency of a whole drive. Its fastest slice counts, because a busy shard inflates the others.
     pub(crate) fn flush_latency(&self, state: &MetaState, drive: DriveId) -> Option<Span> {
         let heartbeat = self.liveness.current(

@@ -4,9 +4,9 @@
 //! See `docs/internals/consistency.md#corruption-and-repair`.
 
 use crate::testing::fleet::{Fleet, Purpose, drive};
-use crate::{AdminRequest, AdminResponse};
 use proto::control::{BadBlockCount, Corruption, MetaRequest};
 use proto::{BranchId, Epoch, NodeId, RequestId, Span};
+use schema::rpc;
 use schema::v1::WaitFor;
 
 fn ready(fleet: &mut Fleet) -> BranchId {
@@ -31,13 +31,9 @@ fn a_maintenance_session_starts_only_while_a_drive_requests_repair() {
     let last = epoch(&fleet);
     fleet.run(Span::secs(90));
     assert_eq!((fleet.log.len(), epoch(&fleet)), (before, last), "bad blocks alone start no further session");
-    let AdminResponse::Drives(drives) = fleet.admin(AdminRequest::DriveList).unwrap() else {
-        panic!("drives")
-    };
+    let drives = fleet.read(rpc::ListDrives).drives;
     assert_eq!(drives.iter().map(|d| d.bad_blocks).collect::<Vec<_>>(), [0, 3, 0]);
-    let show = AdminRequest::VolumeShow { name: "v".into() };
-    let AdminResponse::Volume(v) = fleet.admin(show).unwrap() else { panic!("a volume") };
-    assert_eq!(v.bad_blocks, 3);
+    assert_eq!(fleet.show("v").bad_blocks, 3);
 }
 
 #[test]
@@ -53,10 +49,7 @@ fn a_repeated_corruption_report_is_logged_once() {
         let request = RequestId(1 << 100 | id);
         fleet.send(NodeId(2), Purpose::Other, MetaRequest::Corruption { request, branch, corruption });
     }
-    let AdminResponse::Events(events) = fleet.admin(AdminRequest::Events { after: 0, limit: 2 }).unwrap()
-    else {
-        panic!("events")
-    };
+    let events = fleet.events(2);
     let texts: Vec<&str> = events.iter().map(|e| e.text.as_str()).collect();
     assert!(
         texts[0].starts_with("Volume v: 5 bad blocks found on ") && texts[0].contains(", 4 repaired"),

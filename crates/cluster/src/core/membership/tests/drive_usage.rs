@@ -1,10 +1,12 @@
 //! Drive usage thresholds: health checks, events, the limit sent to nodes, and the effect on snapshot
 //! policies.
 
+use crate::Op;
 use crate::testing::fleet::{Fleet, drive};
-use crate::{AdminRequest, AdminResponse, Op};
+use crate::testing::requests::{attach_policy_request, policy_request, setting_request};
 use proto::control::WatchUpdate;
 use proto::{NodeId, Span};
+use schema::rpc;
 use schema::v1::Health;
 
 /// One percent of a fake drive's capacity, in bytes.
@@ -27,9 +29,7 @@ fn used(fleet: &mut Fleet, percent: u64) -> Option<(Health, String)> {
 }
 /// Returns the messages of all drive usage events.
 fn events(fleet: &mut Fleet) -> Vec<String> {
-    let Ok(AdminResponse::Events(all)) = fleet.admin(AdminRequest::Events { after: 0, limit: 100 }) else {
-        panic!()
-    };
+    let all = fleet.events(100);
     all.into_iter().filter(|e| e.kind() == schema::v1::EventKind::DriveUsage).map(|e| e.text).collect()
 }
 
@@ -73,7 +73,7 @@ fn nodes_receive_the_full_threshold() {
         node.inbox.clear();
         all
     };
-    let set = AdminRequest::SettingSet { key: "full_percent".into(), value: "85".into() };
+    let set = setting_request("full_percent", "85");
     fleet.admin(set).expect("in range");
     assert_eq!((inbox(&mut fleet, 1), inbox(&mut fleet, 3)), (vec![85], vec![85]));
     fleet.kill(3);
@@ -87,19 +87,13 @@ fn nodes_receive_the_full_threshold() {
 #[test]
 fn a_full_drive_blocks_policy_snapshots_and_the_reason_is_shown() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
-    let schedules = vec!["*/5 * * * *".to_owned()];
-    let retention = schedule::Retention { last: 3, ..Default::default() };
-    fleet
-        .admin(AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention })
-        .expect("creation succeeds");
-    fleet.admin(AdminRequest::PolicyAttach { name: "p".into(), volume: "v".into() }).expect("attached");
+    fleet.admin(policy_request("p", "*/5 * * * *", 0, 3)).expect("creation succeeds");
+    fleet.admin(attach_policy_request("p", "v")).expect("attached");
     fleet.used.insert(NodeId(2), 96 * PERCENT);
     fleet.run(Span::secs(10 * 60));
     assert!(fleet.state.snapshots().is_empty());
     let waits = format!("drive {} is full", drive(2));
-    let Ok(AdminResponse::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: None }) else {
-        panic!()
-    };
+    let shown = fleet.read(rpc::ListPolicies).policies;
     assert_eq!((shown[0].volumes[0].late, &shown[0].volumes[0].late_reason), (true, &waits));
     fleet.run(Span::secs(10 * 60));
     let late = checks(&mut fleet)

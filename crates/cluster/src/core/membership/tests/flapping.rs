@@ -1,9 +1,9 @@
 //! Flap damping and mass failures: how long a flapping node stays marked down, and when rebuilds are paused.
 
 use crate::testing::fleet::Fleet;
-use crate::{AdminRequest, AdminResponse};
 use proptest::prelude::*;
 use proto::{NodeId, Span};
+use schema::{rpc, v1};
 
 /// Takes node `n` down and restarts it. Returns the seconds until it is marked up again.
 fn flap(fleet: &mut Fleet, n: u32) -> u64 {
@@ -47,10 +47,8 @@ fn damping_is_reported_and_restarts_if_the_node_fails_again() {
         "{}",
         c.checks[0].action
     );
-    let Ok(AdminResponse::Nodes(n)) = fleet.admin(AdminRequest::NodeShow { node: "n2".into() }) else {
-        panic!()
-    };
-    assert!(!n[0].up && n[0].flap_count == 4 && n[0].held_out_ms.is_some_and(|ms| ms <= 7000), "{:?}", n[0]);
+    let node = fleet.call(rpc::ShowNode, v1::ShowNodeRequest { node: "n2".into() }).unwrap();
+    assert!(!node.up && node.flap_count == 4 && node.held_out_ms.is_some_and(|ms| ms <= 7000), "{node:?}");
     // An outage during the damping period restarts it.
     fleet.kill(2);
     fleet.run(Span::secs(3));
@@ -94,13 +92,9 @@ fn after_a_mass_failure_nodes_may_come_back_one_by_one() {
 fn nodes_that_never_started_do_not_count_toward_a_mass_failure() {
     let mut fleet = Fleet::new(3);
     for n in 4..=6 {
-        let add = AdminRequest::NodeAdd {
-            name: format!("new-{n}"),
-            zone: String::new(),
-            address: "h:1".into(),
-            identity: 0,
-        };
-        fleet.admin(add).expect("added");
+        let add =
+            v1::AddNodeRequest { name: format!("new-{n}"), data_address: "h:1".into(), ..Default::default() };
+        fleet.call(rpc::AddNode, add).expect("added");
     }
     assert!(!fleet.state.is_mass_failure());
     fleet.kill(1);

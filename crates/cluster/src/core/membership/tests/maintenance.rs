@@ -1,11 +1,12 @@
 //! `node maintenance`, which suspends rebuilds and flap damping for one node.
 
-use crate::AdminRequest;
 use crate::testing::fleet::Fleet;
 use proto::{NodeId, Span};
+use schema::{rpc, v1};
 
 pub fn set_maintenance(fleet: &mut Fleet, n: u32, on: bool) {
-    fleet.admin(AdminRequest::NodeMaintenance { node: format!("n{n}"), on }).expect("the node exists");
+    let request = v1::SetMaintenanceRequest { node: format!("n{n}"), on, ..Default::default() };
+    fleet.call(rpc::SetMaintenance, request).expect("the node exists");
 }
 
 /// Returns four nodes with a guest on node 1, and another node that has replicas and is in maintenance.

@@ -5,6 +5,7 @@
 
 use crate::core::commands::event::EventKind;
 use crate::core::membership::rows::DownCause;
+use crate::features::access;
 use crate::testing::*;
 use crate::{AdminRefusal, AdminResponse, Op};
 use errors::ErrorCode;
@@ -276,7 +277,7 @@ fn a_renamed_node_takes_its_metad_along_and_frees_its_old_name() {
     use crate::features::access::{EnrolledMetad, StoredAuthority};
     let mut world = World::with_nodes(2);
     let metad = EnrolledMetad { name: "node-1".into(), address: "a:1".into(), key: 9 };
-    world.state.found(1, metad, StoredAuthority { key: vec![1], certificate: vec![2] });
+    access::found(&mut world.state, 1, metad, StoredAuthority { key: vec![1], certificate: vec![2] });
     let rename =
         |node, from: &str, to: &str| Op::NodeRename { node: NodeId(node), from: from.into(), to: to.into() };
     assert_eq!(world.admin(rename(1, "node-1", "new")), Ok(AdminResponse::Done));

@@ -1,10 +1,12 @@
 //! A drive with several slices is one drive to administrators, and replicas do not move around within it.
 
-use crate::core::placement::pools::{Media, PoolOp, PoolRequest};
+use crate::core::placement::pools::Media;
+use crate::testing::DONE;
 use crate::testing::fleet::{Fleet, drive};
-use crate::{AdminRefusal, AdminRequest, AdminResponse, JobState};
+use crate::testing::requests::{balance_request, drain_drive_request, media_request, pool_request};
+use crate::{AdminRefusal, JobState, Request};
 use proto::{DriveId, Span};
-use schema::v1;
+use schema::{rpc, v1};
 
 const SLICED: DriveId = DriveId(0xabcd_0000);
 
@@ -17,12 +19,11 @@ fn fleet(slices: u8) -> Fleet {
 }
 
 fn drives(fleet: &mut Fleet) -> Vec<v1::Drive> {
-    let Ok(AdminResponse::Drives(all)) = fleet.admin(AdminRequest::DriveList) else { panic!("no list") };
-    all
+    fleet.read(rpc::ListDrives).drives
 }
 
 fn retire(fleet: &mut Fleet, drive: DriveId, retire: bool) {
-    fleet.admin(AdminRequest::DriveRetire { drive, retire }).expect("the request is valid");
+    fleet.admin(drain_drive_request(drive, retire)).expect("the request is valid");
 }
 
 fn finish_jobs(fleet: &mut Fleet) {
@@ -45,13 +46,14 @@ fn slices_are_listed_drained_and_removed_as_one_drive() {
     assert_eq!((list.len(), fleet.status().drives, fleet.event_messages("DriveAdded").len()), (4, 4, 4));
     assert_eq!((DriveId(view.id), view.capacity, view.replicas, view.slices.len()), (SLICED, 2 << 40, 4, 2));
 
-    let remove = || AdminRequest::DriveRemove { drive: SLICED };
+    let remove =
+        || Request::new(rpc::RemoveDrive, v1::RemoveDriveRequest { drive: SLICED.0, ..Default::default() });
     assert!(matches!(fleet.admin(remove()), Err(AdminRefusal::HoldsReplicas { replicas: 4, .. })));
     let placements = fleet.placements();
     retire(&mut fleet, SLICED.slice(1), true);
     finish_jobs(&mut fleet);
     assert_eq!((replicas(&fleet), fleet.placements() - placements), ([0, 0], 4), "each replica moves once");
-    assert_eq!(fleet.admin(remove()), Ok(AdminResponse::Done));
+    assert_eq!(fleet.admin(remove()), DONE);
     assert!(fleet.state.was_removed(SLICED) && fleet.state.was_removed(SLICED.slice(1)));
     assert_eq!(drives(&mut fleet).len(), 3);
 }
@@ -59,13 +61,8 @@ fn slices_are_listed_drained_and_removed_as_one_drive() {
 #[test]
 fn the_pool_and_the_media_type_apply_to_every_slice() {
     let mut fleet = fleet(2);
-    let pool = "fast".into();
-    let drives = [SLICED].into();
-    for op in [
-        PoolOp::Assign { pool, create: true, from: None, drives, keep_data: false },
-        PoolOp::SetMedia { drive: SLICED, media: Some(Media::Hdd) },
-    ] {
-        fleet.admin(AdminRequest::Pools(PoolRequest::Change(op))).expect("the request is valid");
+    for request in [pool_request("fast", SLICED), media_request(SLICED, v1::Media::Hdd)] {
+        fleet.admin(request).expect("the request is valid");
     }
     let last = SLICED.slice(1);
     assert_eq!((fleet.state.pool_of(last), fleet.state.media_of(last)), ("fast", Some(Media::Hdd)));
@@ -93,7 +90,7 @@ fn replicas_move_between_slices_only_when_one_fills_up() {
     let mut balance_at = |percent: u64| {
         fleet.replica_bytes.extend(volumes.iter().map(|branch| (*branch, (percent << 40) / 100)));
         fleet.run(Span::secs(2));
-        fleet.admin(AdminRequest::Balance).expect("the request is valid");
+        fleet.admin(balance_request()).expect("the request is valid");
         finish_jobs(&mut fleet);
         replicas(&fleet)
     };

@@ -3,11 +3,12 @@
 use crate::core::tables::LoadError;
 use crate::testing::World;
 use crate::testing::fleet::Fleet;
-use crate::{AdminRefusal, AdminRequest, AdminResponse, MetaState, Op};
+use crate::{AdminRefusal, AdminResponse, MetaState, Op};
 use errors::ErrorCode;
 use proto::compat::{Build, FeatureLevel, Levels};
 use proto::control::WatchUpdate;
 use proto::{NodeId, Span};
+use schema::rpc;
 
 /// Returns the level that the `n`th release introduces, counting from 1.
 fn level(n: u16) -> FeatureLevel {
@@ -20,13 +21,13 @@ fn release(n: u16) -> Build {
 }
 
 fn register(fleet: &mut Fleet, n: u32, build: Build) -> Result<AdminResponse, AdminRefusal> {
-    fleet.admin(AdminRequest::NodeBuild { node: NodeId(n), build })
+    fleet.submit(Op::NodeBuild { node: NodeId(n), build })
 }
 
 /// Reports the releases of the metads, with 0 for one that is down. Returns the release whose level results.
 fn survey(fleet: &mut Fleet, releases: [u16; 3]) -> u16 {
-    let metads = (1..).zip(releases.map(|n| (n > 0).then(|| release(n)))).collect();
-    fleet.admin(AdminRequest::Versions { metads }).expect("a survey is never refused");
+    fleet.next_inputs.metads = (1..).zip(releases.map(|n| (n > 0).then(|| release(n)))).collect();
+    fleet.read(rpc::ListVersions);
     fleet.state.level().0 - FeatureLevel::FIRST.0 + 1
 }
 

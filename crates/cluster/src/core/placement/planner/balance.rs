@@ -16,10 +16,10 @@ use crate::core::branches::rows::Branch;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::{Op, PlaceItem};
 use crate::core::jobs::rows::{Job, JobKind, JobState};
+use crate::core::leader::Core;
 use crate::core::placement::planner::DriveConditions;
 use crate::core::placement::planner::loads::Loads;
 use crate::core::placement::pools::rules::Placements;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, ChunkIndex, DriveId, JobId, MemberState, Span, Time};
@@ -136,7 +136,7 @@ fn is_balancing_paused(state: &MetaState, conditions: &DriveConditions) -> bool 
     drains || !conditions.down.is_subset(&conditions.out)
 }
 
-impl Service {
+impl Core {
     /// Starts a balance job if a drive is filling up while another one has space, or if a replica can leave a slow
     /// drive. Heartbeats keep calling this, so it needs no timer of its own.
     pub(crate) fn maintain_auto_balance(&mut self, state: &MetaState) {
@@ -332,7 +332,7 @@ impl Service {
     }
 }
 
-impl Service {
+impl Core {
     /// Returns the status of a drain or balance job.
     pub(crate) fn move_view(&self, state: &MetaState, id: JobId, job: &Job) -> v1::Job {
         let runs = job.state == JobState::Running;

@@ -5,10 +5,10 @@
 
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::lookup::nodes_and_zones;
+use crate::core::leader::Core;
 use crate::core::placement::planner::relocate::{Placers, Relocation};
 use crate::core::placement::planner::{ChunkAssessment, DriveConditions};
 use crate::core::placement::pools::rules::Placements;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::{BranchId, DriveId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +46,7 @@ pub(crate) enum Branches<'a> {
     All(&'a Placements),
 }
 
-impl Service {
+impl Core {
     /// Assesses the branches as if the `lost` drives were out. If `lost` is empty,
     /// assesses the replicas that are missing now.
     pub(crate) fn capacity_without(

@@ -9,9 +9,9 @@
 //! - A round starts only when no other replica is moving, and all drives have reported the effect of the last round.
 //! - A volume whose round has achieved nothing waits for `follow_after` again.
 
+use crate::core::leader::Core;
 use crate::core::placement::planner::balance::check_interval;
 use crate::core::placement::planner::loads::Loads;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::text::format_ms;
 use proto::{BranchId, NodeId, Span, Time, VolumeId};
@@ -73,7 +73,7 @@ fn remote_chunks(state: &MetaState, volume: VolumeId, node: NodeId) -> u32 {
     branches_read(state, volume).into_iter().map(of_branch).sum()
 }
 
-impl Service {
+impl Core {
     /// Starts a round if one is due. A guest's node sends heartbeats, so this needs no timer of its own.
     pub(crate) fn maintain_following(&mut self, state: &MetaState) {
         if self.now < self.planner.follow.next_check {

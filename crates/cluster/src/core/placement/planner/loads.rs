@@ -22,13 +22,13 @@
 //! replicas hold little data (`docs/decisions/0100-empty-chunks.md`).
 
 use crate::core::branches::chunks::is_healthy;
+use crate::core::leader::Core;
 use crate::core::placement::planner::balance::ReplicaMove;
 use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::planner::relocate::placer_in;
 use crate::core::placement::pools::Placement;
 use crate::core::placement::pools::speed::Destination;
-use crate::features::hosts::pools::share;
-use crate::service::Service;
+use crate::core::placement::sizes::share;
 use crate::state::MetaState;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, NodeId};
@@ -104,7 +104,7 @@ impl Load<'_> {
 
 /// One round of choosing moves.
 pub(super) struct Loads<'a> {
-    service: &'a Service,
+    service: &'a Core,
     state: &'a MetaState,
     drives: BTreeMap<DriveId, Load<'a>>,
     /// The copysets for each placement and number of copies, computed on demand.
@@ -119,7 +119,7 @@ pub(super) struct Loads<'a> {
 }
 
 impl<'a> Loads<'a> {
-    pub fn of(service: &'a Service, state: &'a MetaState) -> Loads<'a> {
+    pub fn of(service: &'a Core, state: &'a MetaState) -> Loads<'a> {
         let targets: BTreeSet<DriveId> = service.candidates(state, 1).iter().map(|c| c.drive).collect();
         let load = |id: &DriveId| {
             let row = &state.drives()[id];

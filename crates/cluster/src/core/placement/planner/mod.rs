@@ -20,18 +20,18 @@ mod provision;
 pub(crate) mod relocate;
 
 use crate::core::branches::rows::{Branch, Phase};
+use crate::core::branches::verbs::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::calls::lookup::nodes_and_zones;
 use crate::core::commands::command::{Op, PlaceItem, PruneItem};
 use crate::core::jobs::progress::ResyncWatchdog;
+use crate::core::leader::Core;
 use crate::core::placement::planner::balance::Balance;
 use crate::core::placement::planner::follow::Follow;
 use crate::core::placement::planner::placement::Placer;
 use crate::core::placement::planner::priority::{SessionQueue, chunks_in_need, layouts_in_need};
 use crate::core::placement::planner::relocate::{Placers, Relocation};
 use crate::core::tables::changelog::Change;
-use crate::features::volumes::commands::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::control::SessionKind;
 use proto::limits::MEMBERS_MAX;
@@ -265,7 +265,7 @@ const QUEUE_INTERVAL: Span = Span::millis(50);
 const ASSIGN_TIMEOUT: Span = Span::secs(10);
 
 /// How long a guest whose node is down may return before a maintenance session takes its volume.
-const GUEST_GRACE: Span = Span::secs(10);
+pub(crate) const GUEST_GRACE: Span = Span::secs(10);
 
 /// How long a request for a session stays in effect.
 const SESSION_DEMAND_TTL: Span = Span::secs(60);
@@ -273,7 +273,7 @@ const SESSION_DEMAND_TTL: Span = Span::secs(60);
 /// At this usage a drive has no extents left for a resync. The last 1/128 is reserved for repairs.
 const FULL_PERCENT: u64 = 99;
 
-impl Service {
+impl Core {
     pub(crate) fn conditions(&self, state: &MetaState) -> DriveConditions {
         let mass_failure = state.is_mass_failure();
         let is_out = |id: &DriveId| {

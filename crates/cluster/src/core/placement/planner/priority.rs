@@ -6,8 +6,8 @@
 use crate::core::branches::chunks::is_healthy;
 use crate::core::branches::rows::Branch;
 use crate::core::calls::ids::ProposalKey;
+use crate::core::leader::Core;
 use crate::core::placement::planner::{DriveConditions, pages_to_check};
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::{BranchId, ChunkIndex, Configuration, Epoch};
 use std::collections::BTreeMap;
@@ -80,7 +80,7 @@ impl SessionQueue {
 /// A session that an administrator's request is waiting for.
 const RANK_REQUESTED: Rank = 0;
 
-impl Service {
+impl Core {
     /// Queues a branch for [`assign_queued`](Self::assign_queued), with the rank of its most endangered chunk.
     pub(crate) fn queue_for_session(
         &mut self,

@@ -6,18 +6,18 @@
 
 use crate::core::branches::rows::Class;
 use crate::core::commands::command::Plan;
+use crate::core::leader::Core;
 use crate::core::placement::planner::placement::{Candidate, Placer, TooFewNodes};
 use crate::core::placement::planner::relocate::placer_in;
 use crate::core::placement::pools::Placement;
 use crate::core::placement::pools::speed::Destination;
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::NodeId;
 use schema::refusal::AdminRefusal;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-impl Service {
+impl Core {
     /// Runs `place` on the drives that are eligible for `chunks` new chunks of this class and destination.
     pub(crate) fn place_new(
         &self,

@@ -9,10 +9,10 @@ use crate::core::calls::ids::ProposalKey;
 use crate::core::calls::lookup::nodes_and_zones;
 use crate::core::commands::command::{Op, PlaceItem};
 use crate::core::jobs::rows::JobKind;
+use crate::core::leader::Core;
 use crate::core::placement::planner::placement::{Candidate, Placer};
 use crate::core::placement::planner::{DriveConditions, ITEMS_MAX, RESYNCING_MAX};
 use crate::core::placement::pools::{FailureDomain, Placement};
-use crate::service::Service;
 use crate::state::MetaState;
 use proto::text::count as counted;
 use proto::{BranchId, Configuration, DriveId, Member, MemberState};
@@ -175,7 +175,7 @@ impl<'a> Relocation<'a> {
     }
 }
 
-impl Service {
+impl Core {
     /// Returns the drives on which a move takes no space from guests or from other jobs.
     fn move_targets(&self, state: &MetaState) -> Vec<Candidate> {
         let mut candidates = self.candidates(state, 1);

@@ -47,11 +47,8 @@ impl MetaState {
         }
     }
 
-    /// Checks an assignment of drives or a move. The leader does so too, before it examines the capacity.
+    /// Checks an assignment of drives. The leader does so too, before it examines the capacity.
     pub fn check_pool_op(&self, op: &PoolOp) -> Result<(), AdminRefusal> {
-        if let PoolOp::Move { volume, to } = op {
-            return self.check_move(*volume, to);
-        }
         let PoolOp::Assign { pool, create, from, drives, keep_data } = op else { return Ok(()) };
         if self.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);

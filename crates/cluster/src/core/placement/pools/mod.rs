@@ -90,22 +90,3 @@ pub enum PoolOp {
     /// Records the leader's finding that the flushes of a whole drive are [slow](speed), or no longer are.
     SetSlow { drive: DriveId, slow: bool },
 }
-
-/// An administrator's request.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
-pub enum PoolRequest {
-    /// Lists all pools.
-    List,
-    /// Proposes the change, after checking that the replicas which it moves would fit.
-    Change(PoolOp),
-    /// Moves a volume. `None` keeps that part of its placement. `used` is the size of one copy of its data in bytes, if
-    /// the I/O layer knows it.
-    Move {
-        name: String,
-        pool: Option<String>,
-        domain: Option<FailureDomain>,
-        zones: Option<BTreeSet<String>>,
-        used: Option<u64>,
-    },
-}

@@ -1,7 +1,8 @@
 //! Balancing by space: it starts by itself, converges, and never moves a replica back.
 
 use crate::testing::fleet::{Fleet, drive};
-use crate::{AdminRequest, JobState, Op};
+use crate::testing::requests::{balance_request, cancel_request};
+use crate::{JobState, Op};
 use proptest::prelude::*;
 use proto::{BranchId, JobId, Span};
 use std::collections::BTreeSet;
@@ -77,7 +78,7 @@ fn slow_moves_and_elections_cause_no_overshoot() {
     fleet.run(Span::secs(10));
     fleet.resync_stalled = false;
     assert_eq!((converge(&mut fleet), fullest(&fleet)), (3, 64));
-    fleet.admin(AdminRequest::Balance).expect("a job starts");
+    fleet.admin(balance_request()).expect("a job starts");
     assert_eq!(converge(&mut fleet), 3, "a second job finds nothing to do");
 }
 
@@ -87,7 +88,7 @@ fn with_auto_balance_off_only_a_command_starts_a_job() {
     fleet.set("auto_balance", "off");
     fill(&mut fleet, &together, 25);
     fleet.assert_idle(20);
-    fleet.admin(AdminRequest::Balance).expect("a job starts");
+    fleet.admin(balance_request()).expect("a job starts");
     assert_eq!((converge(&mut fleet), fullest(&fleet)), (3, 50));
     fleet.add(4);
     assert_eq!(fleet.state.jobs().len(), 1, "a new drive starts no job either");
@@ -98,7 +99,7 @@ fn a_cancelled_job_does_not_restart_at_once() {
     let (mut fleet, together) = two_drives_per_node();
     fill(&mut fleet, &together, 25);
     fleet.until("a job", 5, |fleet| !fleet.state.jobs().is_empty());
-    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.admin(cancel_request(JobId(1))).expect("the job is running");
     fleet.run(Span::secs(60));
     assert_eq!((fleet.state.jobs().len(), fullest(&fleet)), (1, 75));
 }
@@ -141,7 +142,7 @@ proptest! {
         fleet.add_second_drive(1);
         fleet.run(Span::secs(2));
         let before = fullest(&fleet);
-        fleet.admin(AdminRequest::Balance).unwrap();
+        fleet.admin(balance_request()).unwrap();
         converge(&mut fleet);
         prop_assert!(fullest(&fleet) <= before + 5);
     }

@@ -1,19 +1,18 @@
 //! Jobs that move replicas (drain and balance), and the relocation of a resync that makes no progress.
 
 use crate::testing::fleet::{Fleet, drive};
-use crate::testing::{World, drive_of};
-use crate::{AdminRefusal, AdminRequest, AdminResponse, JobKind, JobState, Op};
+use crate::testing::requests::{balance_request, cancel_request, drain_node_request};
+use crate::testing::{World, drive_of, message_of};
+use crate::{AdminRefusal, AdminResponse, JobKind, JobState, Op};
 use proto::{BranchId, JobId, NodeId, Span};
-use schema::v1;
+use schema::{rpc, v1};
 
 fn job(fleet: &mut Fleet, id: u64) -> v1::Job {
-    match fleet.admin(AdminRequest::JobShow { job: JobId(id) }) {
-        Ok(AdminResponse::Jobs(mut all)) => all.remove(0),
-        other => panic!("{other:?}"),
-    }
+    fleet.call(rpc::ShowJob, v1::ShowJobRequest { id }).expect("the job exists")
 }
-fn drain(n: u32, drain: bool) -> AdminRequest {
-    AdminRequest::NodeDrain { node: format!("node-{n}"), drain }
+/// Starts draining node `n`, and returns the ID of the job.
+fn drain(fleet: &mut Fleet, n: u32) -> u64 {
+    message_of(rpc::DrainNode, fleet.admin(drain_node_request(n, true))).job.expect("a job starts").id
 }
 fn started(id: u64) -> Result<AdminResponse, AdminRefusal> {
     Ok(AdminResponse::JobStarted { job: JobId(id) })
@@ -48,8 +47,8 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     fleet.guest(n % 5 + 1, branch);
     fleet.fill = 1;
     let initial = fleet.replicas_on_node(branch, n) as u64;
-    assert_eq!(fleet.admin(drain(n, true)), started(1));
-    assert_eq!(fleet.admin(drain(n, true)), started(1), "a retry returns the same job");
+    assert_eq!(drain(&mut fleet, n), 1);
+    assert_eq!(drain(&mut fleet, n), 1, "a retry returns the same job");
     let at_start = job(&mut fleet, 1);
     assert_eq!(
         (&*at_start.kind().to_string(), at_start.target.clone(), &*at_start.state().to_string()),
@@ -63,23 +62,23 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     let half = job(&mut fleet, 1);
     assert!(half.done > 0 && half.replicas_left < initial && half.problem.is_empty(), "{half:?}");
     // Cancelling returns the node to service. Replicas that have moved stay where they are.
-    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.admin(cancel_request(JobId(1))).expect("the job is running");
     assert!(!fleet.state.nodes()[&NodeId(n)].drain);
     assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Cancelled);
     fleet.until_healthy("v", 60);
     fleet.fill = 50;
-    assert_eq!(fleet.admin(drain(n, true)), started(2));
+    assert_eq!(drain(&mut fleet, n), 2);
     run_until_job_ends(&mut fleet, 2, branch, 60);
     assert_eq!((fleet.replicas_on_node(branch, n), fleet.state.jobs()[&JobId(2)].state), (0, JobState::Done));
     assert!(fleet.state.nodes()[&NodeId(n)].drain, "the node stays marked as drained");
-    fleet.admin(drain(n, false)).expect("the drain is revoked");
+    fleet.admin(drain_node_request(n, false)).expect("the drain is revoked");
     assert_eq!(fleet.state.jobs()[&JobId(2)].state, JobState::Done);
 }
 
 #[test]
 fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
     let (mut fleet, branch) = Fleet::with_guest(3, 64);
-    fleet.admin(drain(2, true)).expect("the drain starts");
+    fleet.admin(drain_node_request(2, true)).expect("the drain starts");
     fleet.run(Span::secs(90));
     let blocked = job(&mut fleet, 1);
     assert!(blocked.problem.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
@@ -109,7 +108,7 @@ fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
     fleet.settle(90);
     let moved = fleet.placements();
     // A second balance job has nothing to move.
-    assert_eq!(fleet.admin(AdminRequest::Balance), started(2));
+    assert_eq!(message_of(rpc::Balance, fleet.admin(balance_request())).id, 2);
     run_until_job_ends(&mut fleet, 2, held, 30);
     assert_eq!(fleet.placements(), moved);
     fleet.settle(90);
@@ -126,7 +125,7 @@ fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
     fleet.run(Span::secs(20));
     assert_eq!(fleet.replicas_on_node(branch, 5), 0);
     assert_eq!(job(&mut fleet, 1).problem, "paused until all nodes and drives are up");
-    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.admin(cancel_request(JobId(1))).expect("the job is running");
     fleet.start(3);
     fleet.until_healthy("v", 60);
     fleet.run(Span::secs(60));

@@ -1,10 +1,10 @@
 //! With `follow_after`, one replica of each chunk moves to the node of the guest.
 
 use super::pools::{complete, set_zones};
-use crate::AdminRequest;
-use crate::core::calls::admin::SnapshotName;
-use crate::core::placement::pools::{PoolOp, PoolRequest};
-use crate::testing::fleet::{Fleet, Purpose, clone_request, drive, snapshot_request};
+use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::testing::requests::{
+    balance_request, clone_request, pool_request, rollback_request, snapshot_request, takeover_request,
+};
 use proto::control::MetaRequest;
 use proto::{BranchId, NodeId, Span};
 use std::collections::BTreeSet;
@@ -52,9 +52,7 @@ fn replicas_follow_only_a_guest_that_stays() {
     assert_nothing_moves(&mut fleet, 15);
     fleet.guest(empty[0], branch);
     assert_nothing_moves(&mut fleet, 8);
-    let to = Some(format!("n{}", empty[1]));
-    let force = Some("test".into());
-    fleet.admin_delayed(AdminRequest::VolumeMigrate { name: "v".into(), to, force }).unwrap();
+    fleet.admin_delayed(takeover_request("v", &format!("n{}", empty[1]))).unwrap();
     fleet.guest(empty[1], branch);
     assert_nothing_moves(&mut fleet, 8);
     assert!(waiting(&mut fleet).contains("start to move in"));
@@ -94,9 +92,7 @@ fn the_replica_in_the_zone_of_the_guest_is_the_one_that_moves() {
 #[test]
 fn no_replica_leaves_its_pool() {
     let (mut fleet, branch, empty) = site("");
-    let drives = [drive(empty[0])].into();
-    let op = PoolOp::Assign { pool: "other".into(), create: true, from: None, drives, keep_data: false };
-    fleet.admin(AdminRequest::Pools(PoolRequest::Change(op))).unwrap();
+    fleet.admin(pool_request("other", drive(empty[0]))).unwrap();
     fleet.guest(empty[0], branch);
     assert_nothing_moves(&mut fleet, 30);
     assert!(waiting(&mut fleet).contains("no drive"));
@@ -131,7 +127,7 @@ fn balancing_takes_local_replicas_only_from_a_nearly_full_drive() {
     until_local(&mut fleet, branch, empty[0]);
     fleet.replica_bytes.insert(branch, 3 * PERCENT);
     fleet.run(Span::secs(2));
-    fleet.admin(AdminRequest::Balance).unwrap();
+    fleet.admin(balance_request()).unwrap();
     fleet.until("balancing has ended", 300, |fleet| {
         assert_eq!(fleet.replicas_on_node(branch, empty[0]), CHUNKS);
         fleet.state.index().moves.is_empty()
@@ -160,11 +156,10 @@ fn balancing_leaves_the_replicas_on_the_node_of_a_guest_that_is_shut_down() {
 #[test]
 fn the_data_from_before_a_rollback_follows_but_the_parent_of_a_clone_does_not() {
     let (mut fleet, old, empty) = site("");
-    complete(&mut fleet, 1, snapshot_request("v", "s", 1));
-    complete(&mut fleet, 2, snapshot_request("v", "t", 2));
-    let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
-    complete(&mut fleet, 3, AdminRequest::VolumeRollback { name, safety: None });
-    complete(&mut fleet, 4, clone_request(Some("s"), "clone", 3));
+    complete(&mut fleet, 1, snapshot_request("v", "s"));
+    complete(&mut fleet, 2, snapshot_request("v", "t"));
+    complete(&mut fleet, 3, rollback_request("v", "s"));
+    complete(&mut fleet, 4, clone_request(Some("s"), "clone"));
     let [new, clone] = ["v", "clone"].map(|name| BranchId(fleet.show(name).branch));
     fleet.guest(empty[0], new);
     fleet.guest(empty[1], clone);

@@ -1,22 +1,23 @@
 //! Jobs, the trash and the system's snapshots give way to guests and their users.
 
-use crate::features::snapshots::rows::Quota;
-use crate::testing::fleet::{Fleet, Purpose, create_request, delete_request, drive, snapshot_request};
-use crate::{AdminRequest, ClassChange};
+use crate::features::volumes;
+use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::testing::requests::{
+    copies_request, create_request, delete_request, marked_snapshot_request, quota_request,
+};
 use errors::ErrorCode;
 use proto::control::{MetaRequest, MetaResponse};
 use proto::space::{MeasureResult, UsageTotals};
 use proto::{BranchId, NodeId, Span};
+use schema::{rpc, v1};
 
 const MIB: u64 = 1 << 20;
 /// The usage up to which jobs may fill a fake drive.
 const CEILING: u64 = (90 << 40) / 100;
 
 fn reserve(fleet: &mut Fleet, name: &str, mib: u64) -> Result<(), ErrorCode> {
-    fleet
-        .admin(AdminRequest::VolumeReserve { name: name.into(), bytes: mib * MIB })
-        .map(drop)
-        .map_err(|refusal| refusal.code())
+    let request = v1::ReserveSpaceRequest { name: name.into(), remaining_bytes: mib * MIB };
+    fleet.call(rpc::ReserveSpace, request).map(drop).map_err(|refusal| refusal.code())
 }
 
 fn leave_for_jobs(fleet: &mut Fleet, mib: u64) {
@@ -46,8 +47,7 @@ fn more_copies_are_refused_unless_they_fit() {
     let mut fleet = Fleet::new(3);
     fleet.admin(create_request("v", 16 * MIB, None, 2)).expect("the volume is created");
     fleet.until_healthy("v", 10);
-    let change = ClassChange { copies: Some(3), min_in_sync: None };
-    let raise = AdminRequest::VolumeSet { name: "v".into(), change };
+    let raise = copies_request("v", 3);
     leave_for_jobs(&mut fleet, 1);
     assert_eq!(fleet.admin(raise.clone()).unwrap_err().code(), ErrorCode::NO_SPACE_FOR_JOB);
     leave_for_jobs(&mut fleet, 800 << 10);
@@ -92,7 +92,7 @@ fn write(fleet: &mut Fleet, branch: BranchId) -> bool {
 }
 
 fn trash(fleet: &Fleet) -> Vec<String> {
-    fleet.state.trash_views().into_iter().map(|view| view.name).collect()
+    volumes::trash_views(&fleet.state).into_iter().map(|view| view.name).collect()
 }
 
 #[test]
@@ -158,13 +158,10 @@ fn the_trash_does_not_give_way_to_a_job() {
 fn snapshots_for_backups_neither_use_nor_need_the_quota() {
     let mut fleet = Fleet::new(3);
     fleet.ready("v", 16);
-    let quota = Some(Quota { max: 1, manual_only: false });
-    fleet.admin(AdminRequest::VolumeQuota { name: "v".into(), quota }).expect("the volume exists");
+    fleet.admin(quota_request("v", 1)).expect("the volume exists");
     for (id, is_system, fits) in [(1, true, true), (2, false, true), (3, true, true), (4, false, false)] {
-        let mut request = snapshot_request("v", &format!("s{id}"), id);
-        if let AdminRequest::SnapshotCreate { labels, .. } = &mut request {
-            labels.extend(is_system.then(|| (schema::marks::POLICY.to_owned(), "p".to_owned())));
-        }
+        let marks = v1::Marks { policy: is_system.then(|| "p".into()), ..Default::default() };
+        let request = marked_snapshot_request("v", &format!("s{id}"), marks);
         assert_eq!(fleet.admin_delayed(request).is_ok(), fits, "snapshot {id}");
     }
 }

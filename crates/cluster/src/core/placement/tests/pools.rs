@@ -1,14 +1,21 @@
 //! Pools, failure domains, and the jobs that move replicas between them.
 
-use crate::core::calls::admin::SnapshotName;
-use crate::core::placement::pools::{FailureDomain, Media, Placement, PoolOp, PoolRequest, Registration};
-use crate::testing::fleet::{Fleet, clone_request, create_request, delete_request, drive, snapshot_request};
-use crate::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange, JobState, MetaState};
+use crate::core::placement::pools::{FailureDomain, Media, Placement, PoolOp, Registration};
+use crate::testing::fleet::{Fleet, drive};
+use crate::testing::message_of;
+use crate::testing::requests::{
+    balance_request, cancel_request, clone_request, copies_request, create_request, delete_request,
+    drain_drive_request, grow_request, media_request, rollback_request, snapshot_request,
+};
+use crate::{AdminRefusal, JobState, MetaState, Op, Request};
 use errors::ErrorCode;
 use proto::{BranchId, Configuration, DriveId, JobId, NodeId, ProcessNumber, Span};
+use schema::{rpc, v1};
 use std::collections::BTreeSet;
 
-type Outcome = Result<AdminResponse, AdminRefusal>;
+type Outcome = Result<v1::DrainResponse, AdminRefusal>;
+
+const NO_JOB: Outcome = Ok(v1::DrainResponse { job: None });
 
 fn second(n: u32) -> DriveId {
     DriveId(2000 + u64::from(n))
@@ -18,12 +25,8 @@ fn second(n: u32) -> DriveId {
 fn two_pools(nodes: u32) -> Fleet {
     let mut fleet = Fleet::new(nodes);
     (1..=nodes).for_each(|n| fleet.add_second_drive(n));
-    assert_eq!(assign(&mut fleet, "fast", (1..=nodes).map(second), false), Ok(AdminResponse::Done));
+    assert_eq!(assign(&mut fleet, "fast", (1..=nodes).map(second), false), NO_JOB);
     fleet
-}
-
-fn change(fleet: &mut Fleet, op: PoolOp) -> Outcome {
-    fleet.admin(AdminRequest::Pools(PoolRequest::Change(op)))
 }
 
 fn assign(
@@ -33,16 +36,22 @@ fn assign(
     keep_data: bool,
 ) -> Outcome {
     let create = !fleet.state.pool_exists(pool);
-    let drives = drives.into_iter().collect();
-    change(fleet, PoolOp::Assign { pool: pool.into(), create, from: None, drives, keep_data })
+    let drives = drives.into_iter().map(|drive| drive.0).collect();
+    let request =
+        v1::AssignDrivesRequest { pool: pool.into(), create, drives, keep_data, ..Default::default() };
+    fleet.call(rpc::AssignDrives, request)
 }
 
 fn move_to(fleet: &mut Fleet, name: &str, to: Placement) -> Outcome {
-    let name = name.into();
-    let pool = Some(to.pool);
-    let domain = Some(to.domain);
-    let zones = Some(to.zones);
-    fleet.admin(AdminRequest::Pools(PoolRequest::Move { name, pool, domain, zones, used: None }))
+    let request = v1::MoveVolumeRequest {
+        name: name.into(),
+        pool: to.pool,
+        failure_domain: v1::FailureDomain::from(to.domain).into(),
+        all_zones: to.zones.is_empty(),
+        zones: to.zones.into_iter().collect(),
+        ..Default::default()
+    };
+    fleet.call(rpc::MoveVolume, request)
 }
 
 fn by_zone() -> Placement {
@@ -56,17 +65,16 @@ pub fn set_zones(fleet: &mut Fleet, zones: &str) {
         let zone = zone.to_string();
         let address = format!("h{n}:1");
         let process = ProcessNumber(fleet.nodes[&node].process);
-        let register = AdminRequest::NodeRegister { node, zone, address, identity: n.into(), process };
-        fleet.admin(register).expect("the node registers");
+        let register = Op::NodeRegister { node, zone, address, identity: n.into(), process };
+        fleet.submit(register).expect("the node registers");
     }
 }
 
 fn job(outcome: Outcome) -> JobId {
-    let Ok(AdminResponse::JobStarted { job }) = outcome else { panic!("no job: {outcome:?}") };
-    job
+    JobId(outcome.expect("the request succeeds").job.expect("a job starts").id)
 }
 
-fn code(outcome: Outcome) -> ErrorCode {
+fn code<T: std::fmt::Debug>(outcome: Result<T, AdminRefusal>) -> ErrorCode {
     outcome.expect_err("the request is refused").code()
 }
 
@@ -112,8 +120,8 @@ fn is_misplaced(fleet: &mut Fleet) -> bool {
 }
 
 /// Sends a request that waits for a session, and runs until all sessions have ended.
-pub fn complete(fleet: &mut Fleet, id: u128, request: AdminRequest) {
-    let token = fleet.submit(id << 32, request);
+pub fn complete(fleet: &mut Fleet, id: u128, request: Request) {
+    let token = fleet.begin(id << 32, request);
     fleet.response(token, 20).expect("the request succeeds");
     fleet.run(Span::secs(3));
     fleet.settle(30);
@@ -123,11 +131,10 @@ pub fn complete(fleet: &mut Fleet, id: u128, request: AdminRequest) {
 fn a_move_covers_all_branches_keeps_the_redundancy_and_survives_an_election() {
     let mut fleet = two_pools(3);
     let old = fleet.ready("v", 320);
-    complete(&mut fleet, 1, snapshot_request("v", "s", 1));
-    complete(&mut fleet, 2, snapshot_request("v", "t", 2));
-    let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
-    complete(&mut fleet, 3, AdminRequest::VolumeRollback { name, safety: None });
-    complete(&mut fleet, 4, clone_request(Some("s"), "early", 3));
+    complete(&mut fleet, 1, snapshot_request("v", "s"));
+    complete(&mut fleet, 2, snapshot_request("v", "t"));
+    complete(&mut fleet, 3, rollback_request("v", "s"));
+    complete(&mut fleet, 4, clone_request(Some("s"), "early"));
     let new = proto::BranchId(fleet.show("v").branch);
     let early = proto::BranchId(fleet.show("early").branch);
     assert_eq!([old, new].map(|branch| pools_of(&fleet, branch)), ["default"; 2]);
@@ -138,8 +145,8 @@ fn a_move_covers_all_branches_keeps_the_redundancy_and_survives_an_election() {
     assert_eq!(code(move_to(&mut fleet, "v", Placement::default())), ErrorCode::JOB_RUNNING);
     assert_eq!(fleet.show("v").placement.unwrap().misplaced_replicas, 120);
     fleet.run(Span::secs(6));
-    let Ok(AdminResponse::Jobs(jobs)) = fleet.admin(AdminRequest::JobShow { job: id }) else { panic!() };
-    assert!(0 < jobs[0].done && jobs[0].done < jobs[0].total && jobs[0].problem.is_empty(), "{jobs:?}");
+    let shown = fleet.call(rpc::ShowJob, v1::ShowJobRequest { id: id.0 }).unwrap();
+    assert!(0 < shown.done && shown.done < shown.total && shown.problem.is_empty(), "{shown:?}");
     fleet.change_leader();
     finish(&mut fleet, id, 3);
     assert_eq!([old, new, early].map(|branch| pools_of(&fleet, branch)), ["fast", "fast", "default"]);
@@ -157,11 +164,12 @@ fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
     let other = fleet.ready("other", 16);
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     finish(&mut fleet, id, 3);
-    complete(&mut fleet, 1, AdminRequest::VolumeGrow { name: "v".into(), by: 160 << 20 });
-    complete(&mut fleet, 2, clone_request(None, "clone", 1));
-    let id = job(fleet.admin(AdminRequest::Balance));
+    complete(&mut fleet, 1, grow_request("v", 160 << 20));
+    complete(&mut fleet, 2, clone_request(None, "clone"));
+    let id = JobId(message_of(rpc::Balance, fleet.admin(balance_request())).id);
     finish(&mut fleet, id, 3);
-    let id = job(fleet.admin(AdminRequest::DriveRetire { drive: second(1), retire: true }));
+    let drain = v1::DrainDriveRequest { drive: second(1).0, drain: true, ..Default::default() };
+    let id = job(fleet.call(rpc::DrainDrive, drain));
     finish(&mut fleet, id, 3);
     assert!(fleet.state.replicas_on(second(2)) > 0);
     fleet.kill(2);
@@ -171,12 +179,8 @@ fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
 
     // The default pool has drives to spare, but they are of no use to the volume.
     fleet.run(Span::secs(5));
-    let change = ClassChange { copies: Some(5), min_in_sync: None };
-    assert_eq!(
-        code(fleet.admin(AdminRequest::VolumeSet { name: "v".into(), change })),
-        ErrorCode::TOO_FEW_DOMAINS
-    );
-    fleet.admin(AdminRequest::DriveRetire { drive: second(3), retire: true }).expect("the drain starts");
+    assert_eq!(code(fleet.admin(copies_request("v", 5))), ErrorCode::TOO_FEW_DOMAINS);
+    fleet.admin(drain_drive_request(second(3), true)).expect("the drain starts");
     fleet.run(Span::secs(20));
     let (_, reason) = fleet.job_states().pop().expect("the drain is listed");
     assert!(reason.starts_with("no other node has capacity"), "{reason}");
@@ -200,7 +204,7 @@ fn a_cancelled_move_restores_the_placement_and_moves_nothing_more() {
     let branch = fleet.ready("v", 64);
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     fleet.until("started", 20, |fleet| fleet.placements() > 0);
-    fleet.admin(AdminRequest::JobCancel { job: id }).expect("the job is running");
+    fleet.admin(cancel_request(id)).expect("the job is running");
     let placements = fleet.placements();
     fleet.run(Span::secs(30));
     assert_eq!((fleet.placements(), &*pools_of(&fleet, branch)), (placements, "default fast"));
@@ -258,20 +262,20 @@ fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
 
     // The volume follows its drives once all of them have changed pools.
     let placements = fleet.placements();
-    assert_eq!(assign(&mut fleet, "bulk", [next], true), Ok(AdminResponse::Done));
+    assert_eq!(assign(&mut fleet, "bulk", [next], true), NO_JOB);
     fleet.run(Span::secs(10));
     assert!(is_misplaced(&mut fleet));
-    assert_eq!(assign(&mut fleet, "bulk", (1..=4).map(drive), true), Ok(AdminResponse::Done));
+    assert_eq!(assign(&mut fleet, "bulk", (1..=4).map(drive), true), NO_JOB);
     assert_eq!(
         (fleet.state.placement(fleet.state.volume_named("v").unwrap().0), fleet.placements()),
         (Placement::in_pool("bulk"), placements)
     );
     assert_eq!(code(fleet.admin(create_request("w", 1 << 20, None, 3))), ErrorCode::POOL_REQUIRED);
 
-    let delete = PoolOp::Delete { pool: "bulk".into() };
-    assert_eq!(code(change(&mut fleet, delete.clone())), ErrorCode::POOL_IN_USE);
-    assert_eq!(assign(&mut fleet, "default", (1..=4).map(drive), true), Ok(AdminResponse::Done));
-    assert_eq!(change(&mut fleet, delete), Ok(AdminResponse::Done));
+    let delete = v1::DeletePoolRequest { name: "bulk".into(), ..Default::default() };
+    assert_eq!(code(fleet.call(rpc::DeletePool, delete.clone())), ErrorCode::POOL_IN_USE);
+    assert_eq!(assign(&mut fleet, "default", (1..=4).map(drive), true), NO_JOB);
+    assert_eq!(fleet.call(rpc::DeletePool, delete), Ok(v1::Done {}));
     assert!(!fleet.state.has_pools() && !is_misplaced(&mut fleet));
 }
 
@@ -279,11 +283,7 @@ fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
 fn automatic_copies_follow_the_nodes_of_the_pool() {
     let mut fleet = two_pools(3);
     assign(&mut fleet, "fast", [drive(3)], false).expect("the drive is empty");
-    let mut create = create_request("v", 1 << 20, None, 3);
-    if let AdminRequest::VolumeCreate { class, .. } = &mut create {
-        *class = Class { automatic: true, ..Class::default() };
-    }
-    complete(&mut fleet, 1, create);
+    complete(&mut fleet, 1, create_request("v", 1 << 20, None, 0));
     assert_eq!(fleet.show("v").copies, 2);
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     finish(&mut fleet, id, 2);
@@ -305,8 +305,8 @@ fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
     assert_eq!(fewest_zones(&fleet), 2);
     let id = job(move_to(&mut fleet, "v", by_zone()));
     finish(&mut fleet, id, 3);
-    complete(&mut fleet, 1, AdminRequest::VolumeGrow { name: "v".into(), by: 160 << 20 });
-    complete(&mut fleet, 2, clone_request(None, "clone", 1));
+    complete(&mut fleet, 1, grow_request("v", 160 << 20));
+    complete(&mut fleet, 2, clone_request(None, "clone"));
     assert_eq!(fewest_zones(&fleet), 3);
 
     // A node's replicas are rebuilt in its own zone. Those of a whole zone are not rebuilt at all.
@@ -318,7 +318,7 @@ fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
     fleet.run(Span::secs(60));
     assert_eq!(fleet.placements(), placements);
     assert!(fleet.show("v").faults[0].action.starts_with("no other node has capacity"));
-    complete(&mut fleet, 3, AdminRequest::VolumeGrow { name: "v".into(), by: 16 << 20 });
+    complete(&mut fleet, 3, grow_request("v", 16 << 20));
     fleet.start(nodes[0]);
     fleet.until("rebuilt", 120, |fleet| fleet.state.replicas_on(drive(nodes[1])) == 0);
     fleet.until_healthy("v", 60);
@@ -332,7 +332,7 @@ fn a_returning_replica_and_its_replacement_do_not_displace_another_zone() {
     fleet.set("down_out", "10s");
     fleet.set("auto_balance", "off");
     let branch = fleet.ready("v", 16);
-    assert_eq!(move_to(&mut fleet, "v", by_zone()), Ok(AdminResponse::Done));
+    assert_eq!(move_to(&mut fleet, "v", by_zone()), NO_JOB);
     (4..=6).for_each(|n| fleet.add(n));
     set_zones(&mut fleet, "abccbb");
     fleet.guest(2, branch);
@@ -355,8 +355,8 @@ fn a_change_of_zone_causes_a_warning_and_moves_nothing_by_itself() {
     set_zones(&mut fleet, "abcdd");
     let branch = fleet.ready("v", 64);
     let allowed = Placement { zones: ["a", "b", "c"].map(String::from).into(), ..by_zone() };
-    if let Ok(AdminResponse::JobStarted { job }) = move_to(&mut fleet, "v", allowed.clone()) {
-        finish(&mut fleet, job, 3);
+    if let Ok(v1::DrainResponse { job: Some(job) }) = move_to(&mut fleet, "v", allowed.clone()) {
+        finish(&mut fleet, JobId(job.id), 3);
     }
     let loads = |fleet: &Fleet| [1, 2, 3, 4, 5].map(|n| fleet.replicas_on_node(branch, n));
     assert_eq!(loads(&fleet), [4, 4, 4, 0, 0]);
@@ -376,7 +376,7 @@ fn a_drive_registers_with_its_pool_and_media_type() {
         let pool = pool.map(String::from);
         let registration =
             Registration { node, drive: drive(n), capacity: 1 << 40, path, pool, media: Some(Media::Hdd) };
-        change(fleet, PoolOp::Register(registration)).expect("the drive is registered");
+        fleet.submit(Op::Pools(PoolOp::Register(registration))).expect("the drive is registered");
     };
     let mut fleet = Fleet::new(1);
     register(&mut fleet, 7, Some("bulk"));
@@ -386,8 +386,7 @@ fn a_drive_registers_with_its_pool_and_media_type() {
         ["bulk", "default"],
         "a known drive keeps its pool"
     );
-    change(&mut fleet, PoolOp::SetMedia { drive: drive(1), media: Some(Media::Ssd) })
-        .expect("the drive exists");
+    fleet.admin(media_request(drive(1), v1::Media::Ssd)).expect("the drive exists");
     register(&mut fleet, 1, None);
     let found = [Media::Ssd, Media::Nvme].map(|media| fleet.state.pool_with_media(media));
     assert_eq!(found, [Some("default".to_owned()), None]);

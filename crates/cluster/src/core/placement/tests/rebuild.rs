@@ -1,7 +1,8 @@
 //! The order and the pace of rebuilds.
 
 use crate::Op;
-use crate::testing::fleet::{Fleet, HEARTBEAT_INTERVAL, create_request, drive};
+use crate::testing::fleet::{Fleet, HEARTBEAT_INTERVAL, drive};
+use crate::testing::requests::create_request;
 use proto::work::{Unit, Work};
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, Span};
 

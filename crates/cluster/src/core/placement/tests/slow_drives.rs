@@ -1,9 +1,10 @@
 //! Volumes with `latency=low` avoid drives with slow flushes, but never at the cost of a copy.
 
 use super::pools::set_zones;
+use crate::MetaState;
 use crate::features::projects::Owner;
 use crate::testing::fleet::{Fleet, drive};
-use crate::{AdminRequest, MetaState};
+use crate::testing::requests::{balance_request, grow_request};
 use proto::{BranchId, NodeId, Span};
 
 /// Lets the drives report these latencies in microseconds, or none for 0. Returns the nodes whose drives are then slow.
@@ -46,9 +47,9 @@ fn creation_growth_balancing_and_following_avoid_a_slow_drive() {
     fleet.define(Owner::Class, "db", "latency=low follow_after=1s").unwrap();
     let branch = create(&mut fleet, "v", "class=db");
     fleet.guest(5, branch);
-    fleet.code(AdminRequest::VolumeGrow { name: "v".into(), by: 1 << 30 }).unwrap();
+    fleet.code(grow_request("v", 1 << 30)).unwrap();
     assert_eq!(fleet.replicas_on_node(branch, 5), 0);
-    fleet.code(AdminRequest::Balance).unwrap();
+    fleet.code(balance_request()).unwrap();
     for _ in 0..60 {
         fleet.run(Span::secs(1));
         assert_eq!(fleet.replicas_on_node(branch, 5), 0);

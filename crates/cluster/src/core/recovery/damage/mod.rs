@@ -7,8 +7,8 @@ pub mod commands;
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
+use crate::core::leader::Core;
 use crate::core::recovery::verify::stores;
-use crate::service::Service;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::control::damage::{BadRun, DamageQuery};
@@ -27,7 +27,7 @@ const RUNS_MAX: usize = 1024;
 /// The unreadable blocks of one branch on each drive that has answered the current query.
 type Evidence<'a> = BTreeMap<DriveId, &'a [BadRun]>;
 
-impl Service {
+impl Core {
     /// Sends the queries and updates the records. It needs no timer, because heartbeats bring all evidence.
     pub(crate) fn maintain_damage(&mut self, state: &MetaState) {
         if self.now < self.next_damage_check {

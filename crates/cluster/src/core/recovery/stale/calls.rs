@@ -5,12 +5,12 @@
 //! no heartbeat shows a trace of the drive.
 
 use crate::core::calls::lookup::find_volume;
-use crate::service::Service;
+use crate::core::leader::Core;
 use crate::state::MetaState;
 use proto::{DriveId, VolumeId};
 use schema::refusal::AdminRefusal;
 
-impl Service {
+impl Core {
     /// Looks up a volume, which may be in the trash, and checks that none of its lost replicas may be reachable.
     pub(crate) fn volume_with_lost_replicas(
         &self,

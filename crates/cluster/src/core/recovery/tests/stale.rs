@@ -3,12 +3,12 @@
 use crate::core::commands::event::EventKind;
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminRequest, AdminResponse, Op};
+use crate::{AdminRefusal, AdminResponse, Op};
 use errors::ErrorCode;
 use proto::MemberState::{self, InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
 use proto::{BranchId, ChunkIndex, NodeId, ProcessNumber, Span, VolumeId};
-use schema::v1;
+use schema::{rpc, v1};
 
 fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {
     world.state.stale_plan(volume).expect("there is a plan")
@@ -198,7 +198,8 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     let epoch = fleet.state.branches()[&branch].epoch;
     let drop = to(&config.expect("created"), 0, ChangeCause::Timeout, fleet::drive(3), Stale);
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Propose { branch, epoch, changes: vec![drop] });
-    let ask = |fleet: &mut Fleet| fleet.admin(AdminRequest::VolumeStalePlan { name: "v".into() });
+    let ask =
+        |fleet: &mut Fleet| fleet.call(rpc::PlanAcceptStale, v1::PlanAcceptStaleRequest { name: "v".into() });
     let code = |fleet: &mut Fleet| ask(fleet).err().map(|refusal| refusal.code());
     fleet.kill(1);
     fleet.kill(2);
@@ -236,12 +237,9 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
         "the new leader has not listened yet"
     );
     fleet.run(Span::secs(3));
-    let Ok(AdminResponse::StalePlan(plan)) = ask(&mut fleet) else { panic!("{:?}", ask(&mut fleet)) };
-    let request = AdminRequest::VolumeAcceptStale {
-        name: "v".into(),
-        fingerprint: plan.fingerprint,
-        reason: "r".into(),
-    };
-    assert_eq!(fleet.admin(request), Ok(AdminResponse::Done));
+    let fingerprint = ask(&mut fleet).unwrap().fingerprint;
+    let request =
+        v1::AcceptStaleRequest { name: "v".into(), fingerprint, reason: "r".into(), ..Default::default() };
+    assert_eq!(fleet.call(rpc::AcceptStale, request), Ok(v1::Done {}));
     assert_eq!(fleet.show("v").state(), v1::VolumeState::Degraded);
 }

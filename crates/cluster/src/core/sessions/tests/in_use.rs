@@ -1,24 +1,28 @@
 //! The guards against destructive requests.
 
-use crate::core::calls::admin::{ShrinkOptions, SnapshotName};
-use crate::features::backups::records::{Commit, Hold};
-use crate::features::projects::Owner;
+use crate::features::backups;
+use crate::features::projects::{self, Owner};
 use crate::testing::MIB;
-use crate::testing::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
-use crate::{AdminRequest, Caller, ClassChange, MetaState, ServiceEvent, Token};
+use crate::testing::fleet::{Fleet, Purpose, user};
+use crate::testing::requests::{
+    clone_request, copies_request, delete_request, delete_snapshot_request, grow_request, hold_request,
+    record_request, rename_request, rename_snapshot_request, restore_request, rollback_request,
+    shrink_request, snapshot_request,
+};
+use crate::{MetaState, Request};
 use errors::ErrorCode;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaRequest};
 use proto::{BranchId, NodeId, ProcessNumber, Span, VolumeId};
-use schema::backups::{Record, Task, TaskId, Work};
-use schema::roles::{Principal, Rights, Role};
+use schema::backups::{Task, TaskId, Work};
+use schema::roles::Role;
 use schema::tiers::TierWork;
 
 /// Returns a cluster with the snapshot `v@s`.
 fn with_snapshot() -> (Fleet, VolumeId, BranchId) {
     let mut fleet = Fleet::new(4);
     let branch = fleet.ready("v", 8);
-    fleet.code(snapshot_request("v", "s", 1)).expect("the set-up succeeds");
+    fleet.code(snapshot_request("v", "s")).expect("the set-up succeeds");
     let volume = fleet.state.branches()[&branch].volume;
     (fleet, volume, branch)
 }
@@ -37,25 +41,12 @@ fn add_idle_guest(fleet: &mut Fleet, branch: BranchId) {
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
 }
 
-fn snapshot(name: &str) -> SnapshotName {
-    SnapshotName { volume: "v".into(), snapshot: name.into() }
+fn hold(volume: VolumeId, is_held: bool) -> Request {
+    hold_request(volume, is_held.then_some(1))
 }
 
-fn hold(volume: VolumeId, is_held: bool) -> AdminRequest {
-    let hold = is_held.then(|| Hold { kind: "cold".into(), reason: "cold".into(), ticket: 1 });
-    AdminRequest::Records(Commit { holds: [(volume, hold)].into(), ..Commit::default() })
-}
-
-fn changes_of_contents() -> [AdminRequest; 3] {
-    [
-        AdminRequest::VolumeRollback { name: snapshot("s"), safety: None },
-        AdminRequest::VolumeResize {
-            name: "v".into(),
-            size: MIB,
-            shrink: Some(ShrinkOptions { discard: true }),
-        },
-        AdminRequest::VolumeRename { name: "v".into(), to: "w".into() },
-    ]
+fn changes_of_contents() -> [Request; 3] {
+    [rollback_request("v", "s"), shrink_request("v", MIB, true), rename_request("v", "w")]
 }
 
 #[test]
@@ -73,7 +64,7 @@ fn a_guest_without_a_session_keeps_its_volume_across_an_election_until_it_exits(
     }
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 
-    let token = fleet.submit(1 << 64, delete_request("v", false, false));
+    let token = fleet.begin(1 << 64, delete_request("v", false, false));
     report(&mut fleet, 2, &[]);
     fleet.response(token, 2).unwrap();
 }
@@ -98,10 +89,10 @@ fn a_reader_keeps_its_snapshot_and_its_volume() {
     let (mut fleet, volume, branch) = with_snapshot();
     let ((_, generation), _) = fleet.state.snapshot_named(volume, "s").unwrap();
     report(&mut fleet, 1, &[OpenView::Snapshot(branch, generation)]);
-    for request in [AdminRequest::SnapshotDelete { name: snapshot("s") }, delete_request("v", false, false)] {
+    for request in [delete_snapshot_request("v", "s"), delete_request("v", false, false)] {
         assert_eq!(fleet.code(request), Err(ErrorCode::VOLUME_ATTACHED));
     }
-    fleet.code(AdminRequest::VolumeRollback { name: snapshot("s"), safety: None }).unwrap();
+    fleet.code(rollback_request("v", "s")).unwrap();
 }
 
 #[test]
@@ -109,14 +100,14 @@ fn the_age_restarts_whenever_a_volume_enters_service() {
     let (mut fleet, volume, _) = with_snapshot();
     for [leave, enter] in [
         [hold(volume, true), hold(volume, false)],
-        [delete_request("v", false, false), AdminRequest::VolumeRestore { name: "v".into(), to: None }],
-        [snapshot_request("v", "t", 2), AdminRequest::VolumeRollback { name: snapshot("t"), safety: None }],
+        [delete_request("v", false, false), restore_request("v", None)],
+        [snapshot_request("v", "t"), rollback_request("v", "t")],
     ] {
         fleet.code(leave).unwrap();
         fleet.run(Span::secs(5));
         let before_ms = fleet.wall_ms();
         fleet.code(enter.clone()).unwrap();
-        assert!(fleet.state.activity(volume).unwrap().last_used_ms >= before_ms, "{enter:?}");
+        assert!(backups::activity(&fleet.state, volume).unwrap().last_used_ms >= before_ms, "{enter:?}");
     }
 }
 
@@ -128,7 +119,7 @@ fn the_release_of_a_hold_ends_only_an_inherited_expiry() {
         let volume = VolumeId(fleet.show(name).id);
         fleet.code(hold(volume, true)).unwrap();
         fleet.code(hold(volume, false)).unwrap();
-        assert_eq!(fleet.state.expiries().any(|(id, _)| id == volume), remains);
+        assert_eq!(projects::expiries(&fleet.state).any(|(id, _)| id == volume), remains);
     }
 }
 
@@ -136,12 +127,12 @@ fn the_release_of_a_hold_ends_only_an_inherited_expiry() {
 fn only_the_holder_changes_the_contents_and_snapshots_of_a_held_volume() {
     let (mut fleet, volume, _) = with_snapshot();
     fleet.code(hold(volume, true)).unwrap();
-    let delete = AdminRequest::SnapshotDelete { name: snapshot("s") };
-    let rename = AdminRequest::SnapshotRename { name: snapshot("s"), to: "t".into() };
+    let delete = delete_snapshot_request("v", "s");
+    let rename = rename_snapshot_request("v", "s", "t");
     for request in changes_of_contents().into_iter().chain([delete.clone(), rename]) {
         assert_eq!(fleet.code(request.clone()), Err(ErrorCode::VOLUME_HELD), "{request:?}");
     }
-    let token = fleet.submit(u128::from_be_bytes(*b"holder0123456789"), delete);
+    let token = fleet.begin(u128::from_be_bytes(*b"holder0123456789"), delete);
     fleet.response(token, 2).unwrap();
 }
 
@@ -149,14 +140,13 @@ fn only_the_holder_changes_the_contents_and_snapshots_of_a_held_volume() {
 fn a_cold_volume_grows_only_while_no_job_works_on_it() {
     let (mut fleet, volume, _) = with_snapshot();
     fleet.code(hold(volume, true)).unwrap();
-    let grow = AdminRequest::VolumeGrow { name: "v".into(), by: MIB };
+    let grow = grow_request("v", MIB);
     fleet.code(grow.clone()).unwrap();
 
     let recall =
         Work::Tier(TierWork::Recall { volume: "v".into(), tier: None, abandon: false, skip_damaged: false });
     let task = Task::new(TaskId(100), recall, fleet.wall_ms());
-    let writes = [(Task::key(&task.id.record_name()), Some(task.encode()))].into();
-    fleet.code(AdminRequest::Records(Commit { writes, ..Commit::default() })).unwrap();
+    fleet.code(record_request(&task.id.record_name(), &task)).unwrap();
     for request in [grow, delete_request("v", false, false)] {
         assert_eq!(fleet.code(request), Err(ErrorCode::VOLUME_HELD));
     }
@@ -166,24 +156,18 @@ fn a_cold_volume_grows_only_while_no_job_works_on_it() {
 fn an_operator_neither_erases_indirectly_nor_gives_data_to_a_project() {
     let (mut fleet, ..) = with_snapshot();
     fleet.define(Owner::Project, "lab", "copies=3").unwrap();
-    fleet.code(snapshot_request("v", "before-rollback-1", 2)).unwrap();
-    let copies = |copies| AdminRequest::VolumeSet {
-        name: "v".into(),
-        change: ClassChange { copies: Some(copies), min_in_sync: None },
-    };
+    fleet.code(snapshot_request("v", "before-rollback-1")).unwrap();
     let cases = [
-        (clone_request(Some("s"), "lab/copy", 3), false),
-        (AdminRequest::SnapshotDelete { name: snapshot("before-rollback-1") }, false),
-        (AdminRequest::SnapshotRename { name: snapshot("before-rollback-1"), to: "t".into() }, false),
-        (copies(1), false),
-        (AdminRequest::SnapshotDelete { name: snapshot("s") }, true),
-        (copies(4), true),
+        (clone_request(Some("s"), "lab/copy"), false),
+        (delete_snapshot_request("v", "before-rollback-1"), false),
+        (rename_snapshot_request("v", "before-rollback-1", "t"), false),
+        (copies_request("v", 1), false),
+        (delete_snapshot_request("v", "s"), true),
+        (copies_request("v", 4), true),
     ];
-    for (token, (request, is_allowed)) in (1 << 40..).map(Token).zip(cases) {
-        let principal = Principal::Holder(Rights::cluster(Role::Operator));
-        fleet.service.set_caller(token, Caller { principal, is_stale: false, entry: Default::default() });
-        fleet.event(ServiceEvent::Admin { token, id: None, request: request.clone() });
-        assert_eq!(fleet.response(token, 2).is_ok(), is_allowed, "{request:?}");
+    fleet.caller = Some(user(Role::Operator, None));
+    for (request, is_allowed) in cases {
+        assert_eq!(fleet.code(request.clone()).is_ok(), is_allowed, "{request:?}");
     }
 }
 
@@ -194,7 +178,8 @@ fn the_disks_of_proxmox_and_kubernetes_inherit_no_expiry() {
         fleet.create_with(name, 8, "class=scratch").unwrap();
     }
     fleet.create_with("vm-102-disk-0", 8, "expires_after=1d").unwrap();
-    let names =
-        Vec::from_iter(fleet.state.expiries().map(|(id, _)| fleet.state.volumes()[&id].name.as_str()));
+    let names = Vec::from_iter(
+        projects::expiries(&fleet.state).map(|(id, _)| fleet.state.volumes()[&id].name.as_str()),
+    );
     assert_eq!(names, ["database-1-copy", "vm-102-disk-0"]);
 }

@@ -1,16 +1,10 @@
 //! The delivery of the volumes' limits to the nodes.
 
-use crate::features::projects::{CatalogRequest, Config, Owner, property};
 use crate::testing::fleet::Fleet;
-use crate::{AdminRequest, ClassChange};
 use proto::qos::{Limits, LimitsUpdate};
 
 fn set_iops(fleet: &mut Fleet, name: &str, value: &str) {
-    let properties = property::parse(Owner::Volume, [("iops", value)]).expect("the value is valid");
-    let change = ClassChange::default();
-    let config = Config { properties, ..Config::default() };
-    let request = CatalogRequest::Configure { name: name.into(), change, config };
-    fleet.admin_delayed(AdminRequest::Catalog(request)).expect("the volume exists");
+    fleet.configure(name, &format!("iops={value}")).expect("the volume exists");
 }
 
 /// Asserts that node 2 has received exactly one update since the previous call, with these IOPS by volume.

@@ -1,6 +1,6 @@
 //! Join tokens, revocation across a restore, the callers of events, and the clock that renewals rely on.
 
-use crate::features::access::{AccessOp, Applicant, Enrolled, User};
+use crate::features::access::{self, AccessOp, Applicant, Enrolled, User};
 use crate::testing::World;
 use crate::{AdminRefusal, AdminResponse, Command, Op};
 use proto::{LogIndex, NodeId, ProcessNumber};
@@ -76,7 +76,7 @@ fn a_node_that_is_removed_after_a_restore_cannot_rejoin() {
     create_token(&mut world, 1);
     assert_eq!(world.admin(enroll(1, 7, Some(node))), Ok(AdminResponse::Enrolled(Enrolled::Node(node))));
     world.admin(Op::NodeRemove { node }).unwrap();
-    assert!(!world.state.may_rejoin(node) && world.state.may_rejoin(NodeId(3)));
+    assert!(!access::may_rejoin(&world.state, node) && access::may_rejoin(&world.state, NodeId(3)));
     assert_eq!(world.admin(enroll(1, 7, Some(node))), Err(AdminRefusal::BadToken));
 }
 

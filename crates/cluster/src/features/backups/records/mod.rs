@@ -12,7 +12,8 @@
 //! - Only existing volumes, including those in the trash, have a hold or an activity.
 //! - Only a guest with the current ticket has a session of a held volume.
 
-mod commands;
+pub(super) mod calls;
+pub(super) mod commands;
 
 pub use schema::event::RecordEvent;
 pub use schema::refusal::RecordRefusal;

@@ -2,61 +2,52 @@
 
 use crate::core::commands::command::{Command, Op};
 use crate::features::backups::records::Commit;
-use crate::features::backups::{Call, Inputs, Request};
-use crate::features::projects::{CatalogRequest, Config};
-use crate::testing::fleet::*;
-use crate::{AdminRequest, AdminResponse, MetaState, Proposal};
+use crate::testing::fleet::Fleet;
+use crate::testing::message_of;
+use crate::testing::requests::{
+    backup_request, balance_request, cancel_request, parse_pairs, policy_request, record_request,
+};
+use crate::{AdminRefusal, MetaState, Proposal, Request, Token};
 use errors::ErrorCode;
-use proto::{JobId, RequestId, Span};
+use proto::{JobId, Span};
 use schedule::calendar::DAY;
 use schema::backups::{DaemonStatus, Policy, Record, RepositoryConfig, Task, TaskId, Work};
-use schema::v1;
-
-fn commit<T: Record>(name: &str, value: &T) -> Commit {
-    Commit { writes: [(T::key(name), Some(value.encode()))].into(), ..Commit::default() }
-}
+use schema::{rpc, v1};
 
 /// Returns a cluster with the volume `v`, the repository `r` and a daemon that claims nothing.
 fn fleet() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.ready("v", 1);
-    for commit in [
-        commit("r", &RepositoryConfig::default()),
-        commit(&fleet.state.node_name(proto::NodeId(1)), &DaemonStatus::default()),
+    for request in [
+        record_request("r", &RepositoryConfig::default()),
+        record_request(&fleet.state.node_name(proto::NodeId(1)), &DaemonStatus::default()),
     ] {
-        fleet.admin(AdminRequest::Records(commit)).expect("the record is valid");
+        fleet.admin(request).expect("the record is valid");
     }
     fleet
 }
 
-fn call<T: prost::Message + Default>(fleet: &mut Fleet, id: u128, call: Call) -> Result<T, ErrorCode> {
-    let request =
-        AdminRequest::Backups(Box::new(Request { call, id: RequestId(id), inputs: Inputs::default() }));
-    loop {
-        if let AdminResponse::Encoded(bytes) =
-            fleet.admin(request.clone()).map_err(|refusal| refusal.code())?
-        {
-            return Ok(T::decode(&*bytes).expect("the response is a T"));
-        }
-    }
+/// Makes a call with the request ID `id`, and returns the jobs that it has started.
+fn change(fleet: &mut Fleet, id: u128, request: Request) -> Result<Vec<u64>, ErrorCode> {
+    // The nodes use the small request IDs.
+    let token = fleet.begin(id << 64, request);
+    jobs_of(fleet, token)
 }
 
-fn change(fleet: &mut Fleet, id: u128, request: Call) -> Result<Vec<u64>, ErrorCode> {
-    call(fleet, id, request).map(|accepted: v1::Accepted| accepted.jobs)
+fn jobs_of(fleet: &mut Fleet, token: Token) -> Result<Vec<u64>, ErrorCode> {
+    let response = fleet.response(token, 0).map_err(|refusal| refusal.code())?;
+    // All changes of backups respond with the same type.
+    Ok(message_of(rpc::StartBackup, Ok(response)).jobs)
 }
 
-fn back_up() -> Call {
-    Call::StartBackup(v1::StartBackupRequest { volumes: vec!["v".into()], ..Default::default() })
-}
-
-fn policy(schedule: &str) -> Call {
+fn policy(schedule: &str) -> Request {
     let spec = v1::BackupPolicySpec {
         name: "p".into(),
         volumes: vec!["*".into()],
         schedule: schedule.into(),
         ..Default::default()
     };
-    Call::SetBackupPolicy(v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() })
+    Request::new(rpc::SetBackupPolicy, v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() })
 }
 
 fn named(name: &str) -> v1::NameRequest {
@@ -70,19 +61,16 @@ fn pending(fleet: &Fleet) -> Vec<String> {
 #[test]
 fn all_jobs_have_distinct_ids() {
     let mut fleet = fleet();
-    assert_eq!(change(&mut fleet, 1, back_up()), Ok(vec![1]));
-    assert_eq!(change(&mut fleet, 2, back_up()), Ok(vec![2]));
-    assert_eq!(fleet.admin(AdminRequest::Balance), Ok(AdminResponse::JobStarted { job: JobId(3) }));
+    assert_eq!(change(&mut fleet, 1, backup_request("v")), Ok(vec![1]));
+    assert_eq!(change(&mut fleet, 2, backup_request("v")), Ok(vec![2]));
+    assert_eq!(message_of(rpc::Balance, fleet.admin(balance_request())).id, 3);
     let late = Task::new(TaskId(3), Work::Scan { repository: "r".into() }, 0);
-    assert_eq!(
-        fleet.code(AdminRequest::Records(commit(&late.id.record_name(), &late))),
-        Err(ErrorCode::RECORD_CHANGED)
-    );
-    assert_eq!(change(&mut fleet, 3, back_up()), Ok(vec![4]));
+    assert_eq!(fleet.code(record_request(&late.id.record_name(), &late)), Err(ErrorCode::RECORD_CHANGED));
+    assert_eq!(change(&mut fleet, 3, backup_request("v")), Ok(vec![4]));
 
     fleet.change_leader();
-    assert_eq!(change(&mut fleet, 1, back_up()), Ok(vec![1]), "a retry starts no second job");
-    change(&mut fleet, 4, Call::CancelJob(v1::CancelJobRequest { id: 1, ..Default::default() })).unwrap();
+    assert_eq!(change(&mut fleet, 1, backup_request("v")), Ok(vec![1]), "a retry starts no second job");
+    fleet.admin(cancel_request(JobId(1))).unwrap();
     assert_eq!((fleet.job_states().len(), pending(&fleet).len()), (4, 2));
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 }
@@ -94,7 +82,10 @@ fn a_policy_waits_for_a_trusted_clock_and_its_runs_do_not_pile_up() {
     fleet.behind_ms = 600_000;
     fleet.run(Span::secs(5));
     change(&mut fleet, 2, policy("* * * * *")).unwrap();
-    assert_eq!(change(&mut fleet, 3, Call::RemoveRepository(named("r"))), Err(ErrorCode::REPOSITORY_IN_USE));
+    assert_eq!(
+        change(&mut fleet, 3, Request::new(rpc::RemoveRepository, named("r"))),
+        Err(ErrorCode::REPOSITORY_IN_USE)
+    );
     fleet.run(Span::secs(130));
     assert!(pending(&fleet).is_empty());
     fleet.behind_ms = 0;
@@ -108,7 +99,7 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
     change(&mut fleet, 1, policy("yearly")).unwrap();
     let volumes = (0..1700).map(|number| format!("v{number}")).collect();
     let run = schema::backups::PolicyStatus { volumes, unsubmitted: 1700, ..Default::default() };
-    fleet.admin(AdminRequest::Records(commit("p", &run))).unwrap();
+    fleet.admin(record_request("p", &run)).unwrap();
     fleet.until("the first tasks", 10, |fleet| !pending(fleet).is_empty());
     fleet.change_leader();
     fleet.run(Span::secs(10));
@@ -127,8 +118,8 @@ fn the_disks_of_a_guest_share_one_job_however_the_backup_is_started() {
     let volumes = disks.into_iter().chain(["v"]).map(String::from).collect();
     for calls in [
         vec![policy("* * * * *")],
-        vec![policy("yearly"), Call::RunBackupPolicy(named("p"))],
-        vec![Call::StartBackup(v1::StartBackupRequest { volumes, ..Default::default() })],
+        vec![policy("yearly"), Request::new(rpc::RunBackupPolicy, named("p"))],
+        vec![Request::new(rpc::StartBackup, v1::StartBackupRequest { volumes, ..Default::default() })],
     ] {
         let mut fleet = fleet();
         for disk in disks {
@@ -152,7 +143,7 @@ fn a_run_that_exceeds_one_command_divides_no_guest() {
         volumes[position] = disk.into();
     }
     let run = schema::backups::PolicyStatus { volumes, unsubmitted: 700, ..Default::default() };
-    fleet.admin(AdminRequest::Records(commit("p", &run))).unwrap();
+    fleet.admin(record_request("p", &run)).unwrap();
     fleet.run(Span::secs(10));
     let groups = pending_groups(&fleet);
     assert_eq!(groups.len(), 699);
@@ -173,12 +164,15 @@ fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
     change(
         &mut fleet,
         1,
-        Call::SetLifecycleRule(v1::SetLifecycleRuleRequest { rule: Some(rule), ..Default::default() }),
+        Request::new(
+            rpc::SetLifecycleRule,
+            v1::SetLifecycleRuleRequest { rule: Some(rule), ..Default::default() },
+        ),
     )
     .unwrap();
     fleet.clock_ahead_ms += 100 * DAY;
     fleet.run(Span::secs(3500));
-    let plan: v1::LifecyclePlan = call(&mut fleet, 0, Call::PlanLifecycle(Default::default())).unwrap();
+    let plan = fleet.read(rpc::PlanLifecycle);
     assert!(plan.steps[0].age_ms < 3_600_000, "the jump is no part of the age");
     assert!(plan.steps[0].obstacle().contains("jumped") && pending(&fleet).is_empty(), "{plan:?}");
     fleet.until("the run", 4000, |fleet| pending(fleet) == ["rules"]);
@@ -200,35 +194,36 @@ fn an_unreadable_record_pauses_everything_until_it_is_discarded() {
     };
     fleet.commit(Proposal(0), &command);
     fleet.run(Span::secs(70));
-    assert_eq!(change(&mut fleet, 2, back_up()), Err(ErrorCode::INVALID_RECORD));
+    assert_eq!(change(&mut fleet, 2, backup_request("v")), Err(ErrorCode::INVALID_RECORD));
     assert!(pending(&fleet).is_empty());
     assert_eq!(
-        change(&mut fleet, 3, Call::DiscardRecord(named(&Policy::key("p")))),
+        change(&mut fleet, 3, Request::new(rpc::DiscardRecord, named(&Policy::key("p")))),
         Err(ErrorCode::NOT_FOUND)
     );
-    change(&mut fleet, 4, Call::DiscardRecord(named(&key))).unwrap();
+    change(&mut fleet, 4, Request::new(rpc::DiscardRecord, named(&key))).unwrap();
     fleet.until("the run", 10, |fleet| pending(fleet).len() == 2);
 }
 
 #[test]
 fn the_audit_log_gets_no_secrets() {
     let credentials =
-        Some(v1::S3Credentials { access_key_id: "secret".into(), secret_access_key: "secret".into() });
+        Some(v1::S3Credentials { access_key_id: "hunter2".into(), secret_access_key: "hunter2".into() });
     let access = Some(v1::RepositoryAccess {
-        url: "s3://a:secret@b".into(),
-        key: "secret".into(),
+        url: "s3://a:hunter2@b".into(),
+        key: "hunter2".into(),
         credentials: credentials.clone(),
         ..Default::default()
     });
-    for call in [
-        Call::AddRepository(v1::AddRepositoryRequest { access, ..Default::default() }),
-        Call::SetRepository(v1::SetRepositoryRequest { credentials, ..Default::default() }),
-        Call::SetCache(v1::SetCacheRequest { redis_password: Some("secret".into()), ..Default::default() }),
+    for request in [
+        Request::new(rpc::AddRepository, v1::AddRepositoryRequest { access, ..Default::default() }),
+        Request::new(rpc::SetRepository, v1::SetRepositoryRequest { credentials, ..Default::default() }),
+        Request::new(
+            rpc::SetCache,
+            v1::SetCacheRequest { redis_password: Some("hunter2".into()), ..Default::default() },
+        ),
     ] {
-        let request =
-            AdminRequest::Backups(Box::new(Request { call, id: RequestId(0), inputs: Inputs::default() }));
         let text = format!("{} {} {request:?}", request.audit_object(), request.audit_detail());
-        assert!(!text.contains("secret"), "{text}");
+        assert!(!text.contains("hunter2"), "{text}");
     }
 }
 
@@ -236,15 +231,8 @@ fn the_audit_log_gets_no_secrets() {
 fn a_schedule_with_a_time_zone_is_stored() {
     let mut fleet = fleet();
     let schedule = "daily Europe/Berlin";
-    let retention = schedule::Retention { last: 1, ..Default::default() };
-    let snapshots = AdminRequest::PolicyCreate {
-        name: "p".into(),
-        schedules: vec![schedule.into()],
-        jitter_ms: 0,
-        retention,
-    };
     change(&mut fleet, 2, policy(schedule)).unwrap();
-    fleet.admin(snapshots).unwrap();
+    fleet.admin(policy_request("p", schedule, 0, 1)).unwrap();
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 }
 
@@ -258,12 +246,15 @@ fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
         schedule: "0 2 * * *".into(),
         ..Default::default()
     };
-    let create = Call::SetBackupPolicy(v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() });
+    let create = Request::new(
+        rpc::SetBackupPolicy,
+        v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() },
+    );
     assert_eq!(change(&mut fleet, 1, create.clone()), Err(ErrorCode::USAGE));
     let config =
-        Config { labels: [("kubernetes.namespace".into(), "blog".into())].into(), ..Config::default() };
-    let label = CatalogRequest::Configure { name: "pvc-1".into(), change: Default::default(), config };
-    fleet.code(AdminRequest::Catalog(label)).unwrap();
+        Some(v1::VolumeConfig { labels: parse_pairs("kubernetes.namespace=blog"), ..Default::default() });
+    let label = v1::SetVolumeRequest { name: "pvc-1".into(), config, ..Default::default() };
+    fleet.call(rpc::SetVolume, label).unwrap();
     change(&mut fleet, 2, create).unwrap();
 
     // A later volume may lack the labels too.
@@ -274,4 +265,81 @@ fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
     let policy: Policy = fleet.state.backups().value("p").unwrap();
     let later = v1::VolumeSummary { name: "pvc-2".into(), ..Default::default() };
     assert!(policy.selected_volumes(&[later]).is_empty());
+}
+
+/// Makes both calls before any command is committed.
+fn race(fleet: &mut Fleet, first: Request, second: Request) -> [Token; 2] {
+    fleet.commits_stalled = true;
+    let tokens = [fleet.begin(901, first), fleet.begin(902, second)];
+    fleet.commits_stalled = false;
+    fleet.commit_stalled();
+    tokens
+}
+
+#[test]
+fn a_change_is_planned_on_the_result_of_the_previous_one() {
+    let remove = || Request::new(rpc::RemoveRepository, named("r"));
+    for (first, second, refusal) in [
+        (policy("yearly"), remove(), ErrorCode::REPOSITORY_IN_USE),
+        (remove(), policy("yearly"), ErrorCode::UNKNOWN_REPOSITORY),
+    ] {
+        let mut fleet = fleet();
+        let [first, second] = race(&mut fleet, first, second);
+        jobs_of(&mut fleet, first).unwrap();
+        assert_eq!(jobs_of(&mut fleet, second), Err(refusal));
+    }
+}
+
+#[test]
+fn a_change_is_planned_again_after_a_conflict() {
+    let mut fleet = fleet();
+    // The balance job takes the ID that the first plan has chosen.
+    let [_, backup] = race(&mut fleet, balance_request(), backup_request("v"));
+    assert_eq!(jobs_of(&mut fleet, backup), Ok(vec![2]));
+    assert_eq!(pending(&fleet), ["volume v"]);
+}
+
+#[test]
+fn a_retry_during_the_first_attempt_starts_no_second_job() {
+    let mut fleet = fleet();
+    fleet.commits_stalled = true;
+    let attempts = [901, 901].map(|id| fleet.begin(id, backup_request("v")));
+    fleet.commit_stalled();
+    for attempt in attempts {
+        assert_eq!(jobs_of(&mut fleet, attempt), Ok(vec![1]));
+    }
+}
+
+#[test]
+fn a_change_that_always_conflicts_is_given_up_and_can_be_retried() {
+    let mut fleet = fleet();
+    fleet.commits_stalled = true;
+    let backup = fleet.begin(901, backup_request("v"));
+    for id in 1000..1100 {
+        // A daemon rewrites the repository's record just before each plan is applied.
+        fleet.begin(id, record_request("r", &RepositoryConfig::default()));
+        fleet.uncommitted.reverse();
+        fleet.commit_stalled();
+    }
+    assert_eq!(fleet.response(backup, 0), Err(AdminRefusal::OutcomeUnknown));
+    fleet.commits_stalled = false;
+    let retry = fleet.begin(901, backup_request("v"));
+    assert_eq!(jobs_of(&mut fleet, retry), Ok(vec![1]));
+}
+
+#[test]
+fn a_change_that_awaits_its_turn_is_sent_to_the_next_leader() {
+    let mut fleet = fleet();
+    fleet.commits_stalled = true;
+    let [_, waiting] = [901, 902].map(|id| fleet.begin(id, backup_request("v")));
+    fleet.change_leader();
+    assert_eq!(fleet.admin_responses.get(&waiting), Some(&None));
+
+    // The plan that was lost with the leadership must not block later ones.
+    fleet.no_quorum = true;
+    fleet.commit_stalled();
+    fleet.no_quorum = false;
+    fleet.commits_stalled = false;
+    let retry = fleet.begin(902, backup_request("v"));
+    assert_eq!(jobs_of(&mut fleet, retry), Ok(vec![1]));
 }

@@ -1,11 +1,13 @@
 //! The cluster is healthy only if the leader knows that it is, and reports no fault that did not happen.
 
-use crate::testing::fleet::{Fleet, Purpose, create_request};
-use crate::{AdminRequest, AdminResponse, ServiceEvent};
+use crate::ServiceEvent;
+use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::requests::{create_request, setting_request};
 use errors::ErrorCode;
 use proto::control::MetaRequest;
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
 use proto::{NodeId, ProcessNumber, Span};
+use schema::rpc;
 use schema::v1::{Health, VolumeState, WaitFor};
 
 const NONE: [&str; 0] = [];
@@ -130,9 +132,7 @@ fn heavy_overcommitment_is_a_warning_but_one_thin_volume_is_not() {
 #[test]
 fn warn_percent_cannot_exceed_full_percent() {
     let mut fleet = Fleet::new(3);
-    let mut set = |key: &str, value: &str| {
-        fleet.admin(AdminRequest::SettingSet { key: key.into(), value: value.into() }).err().map(|e| e.code())
-    };
+    let mut set = |key: &str, value: &str| fleet.admin(setting_request(key, value)).err().map(|e| e.code());
     assert_eq!(
         (set("warn_percent", "96"), set("full_percent", "79")),
         (Some(ErrorCode::WARN_ABOVE_FULL), Some(ErrorCode::WARN_ABOVE_FULL))
@@ -142,8 +142,7 @@ fn warn_percent_cannot_exceed_full_percent() {
 }
 
 fn wait_ends(fleet: &mut Fleet) -> bool {
-    let wait = AdminRequest::VolumeWait { name: "v".into(), state: WaitFor::Healthy };
-    fleet.admin(wait) == Ok(AdminResponse::ConditionMet(true))
+    fleet.wait_ends("v", WaitFor::Healthy).expect("the volume exists")
 }
 
 #[test]
@@ -160,12 +159,9 @@ fn a_volume_is_healthy_only_while_its_nodes_report_its_drives() {
     for _ in 0..40 {
         assert!(!wait_ends(&mut fleet));
         assert_eq!(fleet.status().volumes_unhealthy, 1);
-        let listed = fleet.admin(AdminRequest::VolumeList);
-        assert!(matches!(listed, Ok(AdminResponse::Volumes(all)) if all[0].state() == VolumeState::Degraded));
-        let shown = fleet.admin(AdminRequest::VolumeShow { name: "v".into() });
-        assert!(matches!(shown, Ok(AdminResponse::Volume(view)) if view.state() == VolumeState::Degraded));
-        let check = fleet.admin(AdminRequest::NodeOkToStop { node: "node-3".into() });
-        assert!(matches!(check, Ok(AdminResponse::StopImpact(check)) if !check.ok));
+        assert_eq!(fleet.read(rpc::ListVolumes).volumes[0].state(), VolumeState::Degraded);
+        assert_eq!(fleet.show("v").state(), VolumeState::Degraded);
+        assert!(!fleet.check_stop(3).ok);
         fleet.run(Span::millis(100));
     }
 }

@@ -1,22 +1,19 @@
 //! `node ok-to-stop`, which reports how stopping a node would affect each volume, and `volume accept-impact`.
 
 use crate::core::membership::tests::maintenance::set_maintenance;
+use crate::testing::DONE;
 use crate::testing::fleet::{Fleet, Purpose, drive};
-use crate::{AdminRequest, AdminResponse, Class, ClassChange};
+use crate::testing::requests::{accept_loss_request, min_in_sync_request};
 use errors::ErrorCode;
 use proto::control::MetaRequest;
 use proto::{BranchId, NodeId, Span};
+use schema::rpc;
 use schema::v1::{self, ImpactKind};
 
-fn ok_to_stop(fleet: &mut Fleet, n: u32) -> v1::StopCheck {
-    match fleet.admin(AdminRequest::NodeOkToStop { node: format!("n{n}") }) {
-        Ok(AdminResponse::StopImpact(v)) => *v,
-        other => panic!("{other:?}"),
-    }
-}
 /// Returns the volume, the number of chunks and the kind of each impact of stopping node `n`.
 fn impacts(fleet: &mut Fleet, n: u32) -> Vec<(String, u32, ImpactKind)> {
-    ok_to_stop(fleet, n)
+    fleet
+        .check_stop(n)
         .losses
         .into_iter()
         .map(|loss| (loss.volume.clone(), loss.chunks, loss.kind()))
@@ -44,20 +41,13 @@ fn only_one_of_three_replica_nodes_can_be_stopped() {
     for n in 1..=4 {
         assert_eq!(impacts(&mut fleet, n), vec![]);
     }
-    assert_eq!(
-        (ok_to_stop(&mut fleet, a).guests, ok_to_stop(&mut fleet, b).guests),
-        (vec!["v".into()], vec![])
-    );
+    assert_eq!((fleet.check_stop(a).guests, fleet.check_stop(b).guests), (vec!["v".into()], vec![]));
     fleet.kill(b);
     // A node without a heartbeat for two seconds counts as absent, even before it is marked down.
     fleet.run(Span::millis(2000));
     fleet.run(Span::secs(1));
     assert_eq!(impacts(&mut fleet, c), impact(ImpactKind::BelowMin));
-    assert_eq!(
-        (impacts(&mut fleet, b), ok_to_stop(&mut fleet, b).up),
-        (vec![], false),
-        "the node is already down"
-    );
+    assert_eq!((impacts(&mut fleet, b), fleet.check_stop(b).up), (vec![], false), "the node is already down");
     assert_eq!(impacts(&mut fleet, idle), vec![], "the node has no replicas");
     fleet.kill(c);
     fleet.run(Span::secs(3));
@@ -95,8 +85,7 @@ fn another_node_in_maintenance_counts_as_stopped() {
 #[test]
 fn the_resync_of_the_previous_node_must_finish_even_if_one_copy_is_enough() {
     let (mut fleet, _) = Fleet::with_guest(3, 32);
-    let change = ClassChange { min_in_sync: Some(1), ..ClassChange::default() };
-    fleet.admin(AdminRequest::VolumeSet { name: "v".into(), change }).expect("the minimum is valid");
+    fleet.admin(min_in_sync_request("v", 1)).expect("the minimum is valid");
     fleet.kill_until_down(2, 5);
     fleet.run(Span::secs(2));
     fleet.resync_stalled = true;
@@ -130,15 +119,15 @@ fn replicas_in_doubt_do_not_count_as_redundancy() {
 #[test]
 fn a_single_copy_is_lost_with_its_node() {
     let mut fleet = Fleet::new(3);
-    let create = AdminRequest::VolumeCreate {
+    let create = v1::CreateVolumeRequest {
         name: "v".into(),
         size: 32 << 20,
-        chunk_shift: Some(24),
-        class: Class::of_copies(1),
-        prefer: Some(NodeId(2)),
-        config: Default::default(),
+        chunk_bytes: 1 << 24,
+        copies: 1,
+        near: 2,
+        ..Default::default()
     };
-    fleet.admin(create).expect("created");
+    fleet.call(rpc::CreateVolume, create).expect("created");
     fleet.settle(20);
     assert_eq!(impacts(&mut fleet, 2), impact(ImpactKind::Unavailable));
     assert_eq!(impacts(&mut fleet, 1), vec![]);
@@ -150,9 +139,7 @@ fn a_single_copy_is_lost_with_its_node() {
 #[test]
 fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     let (mut fleet, branch) = Fleet::with_volume(3, 32);
-    let accept = |fleet: &mut Fleet| {
-        fleet.admin(AdminRequest::VolumeAcceptLoss { name: "v".into(), reason: "burnt".into() })
-    };
+    let accept = |fleet: &mut Fleet| fleet.admin(accept_loss_request("v"));
     let accepted = |fleet: &Fleet| fleet.state.branches()[&branch].loss_accepted;
     assert_eq!(accept(&mut fleet).unwrap_err().code(), ErrorCode::NO_LOSS_TO_ACCEPT, "the volume is healthy");
     set_in_doubt(&mut fleet, &[1, 2, 3], branch);
@@ -163,7 +150,7 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     );
     fleet.kill(3);
     fleet.run(Span::secs(3));
-    assert_eq!((accept(&mut fleet), accepted(&fleet)), (Ok(AdminResponse::Done), true));
+    assert_eq!((accept(&mut fleet), accepted(&fleet)), (DONE, true));
     // The acceptance outlives a session that gives up. The next session recovers with the loss and consumes
     // it.
     fleet.guest(1, branch);
@@ -177,7 +164,7 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     // A session that recovers without a loss consumes the acceptance too, so that it cannot cover a later
     // loss.
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
-    assert_eq!(accept(&mut fleet), Ok(AdminResponse::Done));
+    assert_eq!(accept(&mut fleet), DONE);
     fleet.guest(1, branch);
     fleet.run(Span::secs(2));
     assert!(!accepted(&fleet));

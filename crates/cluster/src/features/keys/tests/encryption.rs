@@ -1,11 +1,12 @@
 //! Which volumes are encrypted, and the life of their keys.
 
-use crate::core::calls::admin::SnapshotName;
-use crate::features::keys::KeyOp;
-use crate::features::projects::tests::catalog::config;
-use crate::features::projects::{Config, Owner};
-use crate::testing::fleet::*;
-use crate::{AdminRequest, Class, MetaState};
+use crate::features::keys::{self, KeyOp};
+use crate::features::projects::Owner;
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{
+    delete_request, purge_request, rename_request, restore_request, rollback_request, snapshot_request,
+};
+use crate::{MetaState, Op};
 use errors::ErrorCode;
 use proto::control::MetaRefusal;
 use proto::keys::{DataKeyId, WrappedKey};
@@ -22,26 +23,15 @@ fn create(
     pairs: &str,
     id: u64,
 ) -> Result<(), ErrorCode> {
-    let name = name.to_owned();
-    let config = Config { key: Some(wrapped(id, "old")), ..config(pairs) };
-    let class = Class::default();
-    let prefer = None;
-    fleet.code(match source.map(String::from) {
-        None => AdminRequest::VolumeCreate { name, size: 8 << 20, chunk_shift: None, class, prefer, config },
-        Some(source) => {
-            let snapshot = None;
-            let size = None;
-            let class = None;
-            let id = id.into();
-            AdminRequest::VolumeClone { source, snapshot, name, size, class, prefer, id, config }
-        }
-    })?;
-    fleet.settle(20);
-    Ok(())
+    fleet.next_inputs.new_key = Some(wrapped(id, "old"));
+    match source {
+        None => fleet.create_with(name, 8, pairs),
+        Some(source) => fleet.clone_with(source, name, pairs),
+    }
 }
 
 fn stored(fleet: &Fleet) -> Vec<u64> {
-    fleet.state.wrapped_keys().keys().map(|id| id.0).collect()
+    keys::wrapped_keys(&fleet.state).keys().map(|id| id.0).collect()
 }
 
 #[test]
@@ -54,9 +44,8 @@ fn a_key_lasts_as_long_as_anything_needs_it() {
         Err(ErrorCode::ENCRYPTION_REQUIRED)
     );
     create(&mut fleet, Some("v"), "clone", "", 2).unwrap();
-    fleet.admin_delayed(snapshot_request("v", "s", 9)).unwrap();
-    let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
-    fleet.code(AdminRequest::VolumeRollback { name, safety: None }).unwrap();
+    fleet.admin_delayed(snapshot_request("v", "s")).unwrap();
+    fleet.code(rollback_request("v", "s")).unwrap();
     fleet.settle(20);
     assert_eq!(
         (fleet.show("v").key, fleet.show("clone").key),
@@ -68,21 +57,21 @@ fn a_key_lasts_as_long_as_anything_needs_it() {
         panic!("attached without keys")
     };
     assert_eq!(Vec::from_iter(keys.values().map(|id| id.0)), [1, 2]);
-    assert_eq!(fleet.state.key_views()[0].needed_by, ["clone", "v"]);
-    assert_eq!(fleet.code(AdminRequest::Keys(KeyOp::Erase(DataKeyId(1)))), Err(ErrorCode::KEY_IN_USE));
+    assert_eq!(keys::key_views(&fleet.state)[0].needed_by, ["clone", "v"]);
+    assert_eq!(fleet.submit(Op::Keys(KeyOp::Erase(DataKeyId(1)))).unwrap_err().code(), ErrorCode::KEY_IN_USE);
 
     fleet.code(delete_request("clone", false, false)).unwrap();
     assert_eq!(stored(&fleet), [1, 2], "a volume in the trash can be restored");
-    fleet.code(AdminRequest::VolumePurge { name: "clone".into() }).unwrap();
+    fleet.code(purge_request("clone")).unwrap();
     assert_eq!(fleet.event_messages("KeyDestroyed"), ["Destroyed key 0000000000000002 of volume clone"]);
-    fleet.code(AdminRequest::Keys(KeyOp::Rewrap(vec![wrapped(1, "new"), wrapped(2, "new")]))).unwrap();
-    assert_eq!(Vec::from_iter(fleet.state.wrapped_keys().values()), [&wrapped(1, "new")]);
+    fleet.submit(Op::Keys(KeyOp::Rewrap(vec![wrapped(1, "new"), wrapped(2, "new")]))).unwrap();
+    assert_eq!(Vec::from_iter(keys::wrapped_keys(&fleet.state).values()), [&wrapped(1, "new")]);
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 
     fleet.code(delete_request("v", true, false)).unwrap();
-    fleet.code(AdminRequest::Keys(KeyOp::Import(vec![wrapped(3, "new")]))).unwrap();
+    fleet.submit(Op::Keys(KeyOp::Import(vec![wrapped(3, "new")]))).unwrap();
     assert_eq!(stored(&fleet), [3]);
-    fleet.code(AdminRequest::Keys(KeyOp::Erase(DataKeyId(3)))).unwrap();
+    fleet.submit(Op::Keys(KeyOp::Erase(DataKeyId(3)))).unwrap();
     assert!(stored(&fleet).is_empty());
 }
 
@@ -100,11 +89,10 @@ fn no_unencrypted_volume_enters_a_project_that_requires_encryption() {
     fleet.code(delete_request("lab/old", false, false)).unwrap();
     fleet.define(Owner::Project, "lab", "encryption=required").unwrap();
 
-    let restore =
-        |to: Option<&str>| AdminRequest::VolumeRestore { name: "lab/old".into(), to: to.map(Into::into) };
+    let restore = |to: Option<&str>| restore_request("lab/old", to);
     assert_eq!(fleet.code(restore(None)), Err(ErrorCode::ENCRYPTION_REQUIRED));
     fleet.code(restore(Some("old"))).unwrap();
-    let rename = AdminRequest::VolumeRename { name: "old".into(), to: "lab/old".into() };
+    let rename = rename_request("old", "lab/old");
     assert_eq!(fleet.code(rename), Err(ErrorCode::ENCRYPTION_REQUIRED));
     assert_eq!(create(&mut fleet, None, "lab/v", "encryption=off", 2), Err(ErrorCode::ENCRYPTION_REQUIRED));
     create(&mut fleet, None, "lab/v", "class=plain", 2).unwrap();
@@ -113,7 +101,7 @@ fn no_unencrypted_volume_enters_a_project_that_requires_encryption() {
     assert_eq!(create(&mut fleet, Some("old"), "lab/converted", "", 3), Err(ErrorCode::ENCRYPTION_REQUIRED));
     create(&mut fleet, Some("old"), "converted", "encryption=on", 3).unwrap();
     assert!(fleet.show("converted").inherits_plaintext && !fleet.show("lab/v").inherits_plaintext);
-    let rename = AdminRequest::VolumeRename { name: "converted".into(), to: "lab/converted".into() };
+    let rename = rename_request("converted", "lab/converted");
     assert_eq!(fleet.code(rename), Err(ErrorCode::ENCRYPTION_REQUIRED));
     fleet.define(Owner::Class, "secret", "encryption=required").unwrap();
     assert_eq!(fleet.configure("old", "class=secret"), Err(ErrorCode::ENCRYPTION_REQUIRED));

@@ -1,89 +1,71 @@
 //! Projects, classes, labels, quotas and expiry.
 
-use crate::features::projects::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
-use crate::features::publications::Action;
-use crate::testing::fleet::*;
-use crate::{AdminRequest, AdminResponse, Class, ClassChange};
+use crate::Request;
+use crate::features::projects::Owner;
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{
+    clone_message, config_with, configure_request, delete_request, media_request, parse_pairs,
+    policy_request, rename_request, resize_request, restore_request, retire_request, snapshot_request,
+};
 use errors::ErrorCode;
 use proto::Span;
 use proto::qos::Limits;
-use schedule::Retention;
+use schema::{rpc, v1};
 
 const MIB: u64 = 1 << 20;
 
-fn edits(owner: Owner, pairs: &str) -> Edits {
-    property::parse(owner, pairs.split(' ').filter_map(|pair| pair.split_once('=')))
-        .expect("the pairs are valid")
-}
-
-pub(crate) fn config(pairs: &str) -> Config {
-    Config { properties: edits(Owner::Volume, pairs), ..Config::default() }
-}
-
 /// The requests of these tests. Each returns the code of a refusal.
 impl Fleet {
-    pub(crate) fn code(&mut self, request: AdminRequest) -> Result<(), ErrorCode> {
+    pub(crate) fn code(&mut self, request: Request) -> Result<(), ErrorCode> {
         self.admin_delayed(request).map(drop).map_err(|refusal| refusal.code())
     }
 
     pub(crate) fn define(&mut self, owner: Owner, name: &str, pairs: &str) -> Result<(), ErrorCode> {
-        let name = name.to_owned();
-        let edits = edits(owner, pairs);
-        self.code(AdminRequest::Catalog(CatalogRequest::Define {
-            owner,
-            name,
-            mode: WriteMode::Replace,
-            edits,
-        }))
+        let request = v1::SetDefinitionRequest {
+            name: name.into(),
+            mode: v1::WriteMode::Replace.into(),
+            properties: parse_pairs(pairs),
+            ..Default::default()
+        };
+        self.code(match owner {
+            Owner::Project => Request::new(rpc::SetProject, request),
+            _ => Request::new(rpc::SetClass, request),
+        })
     }
 
     pub(crate) fn undefine(&mut self, owner: Owner, name: &str) -> Result<(), ErrorCode> {
-        self.code(AdminRequest::Catalog(CatalogRequest::Delete { owner, name: name.into() }))
+        let request = v1::DeleteDefinitionRequest { name: name.into(), ..Default::default() };
+        self.code(match owner {
+            Owner::Project => Request::new(rpc::DeleteProject, request),
+            _ => Request::new(rpc::DeleteClass, request),
+        })
     }
 
     pub(crate) fn create_with(&mut self, name: &str, mib: u64, pairs: &str) -> Result<(), ErrorCode> {
-        let class = Class { automatic: true, ..Class::default() };
-        let config = config(pairs);
-        let name = name.to_owned();
-        let size = mib * MIB;
-        self.code(AdminRequest::VolumeCreate { name, size, chunk_shift: None, class, prefer: None, config })?;
+        let config = config_with(pairs);
+        let request =
+            v1::CreateVolumeRequest { name: name.into(), size: mib * MIB, config, ..Default::default() };
+        self.code(Request::new(rpc::CreateVolume, request))?;
         self.settle(20);
         Ok(())
     }
 
-    fn clone_with(&mut self, source: &str, name: &str, pairs: &str) -> Result<(), ErrorCode> {
-        let id = u128::from(self.state.applied().0);
-        let source = source.to_owned();
-        let name = name.to_owned();
-        let config = config(pairs);
-        let size = None;
-        let class = None;
-        let prefer = None;
-        self.code(AdminRequest::VolumeClone {
-            source,
-            snapshot: None,
-            name,
-            size,
-            class,
-            prefer,
-            id,
-            config,
-        })?;
+    pub(crate) fn clone_with(&mut self, source: &str, name: &str, pairs: &str) -> Result<(), ErrorCode> {
+        let request =
+            v1::CloneVolumeRequest { config: config_with(pairs), ..clone_message(source, None, name) };
+        self.code(Request::new(rpc::CloneVolume, request))?;
         self.settle(20);
         Ok(())
     }
 
     pub(crate) fn configure(&mut self, name: &str, pairs: &str) -> Result<(), ErrorCode> {
-        let name = name.to_owned();
-        let change = ClassChange::default();
-        let config = config(pairs);
-        self.code(AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }))
+        self.code(configure_request(name, pairs))
     }
 
     /// Returns `VALUE (SOURCE)`.
     pub(crate) fn property(&mut self, name: &str, key: &str) -> String {
-        let response = self.admin(AdminRequest::Catalog(CatalogRequest::Properties { name: name.into() }));
-        let Ok(AdminResponse::Properties(all)) = response else { panic!("{response:?}") };
+        let request = v1::GetPropertiesRequest { name: name.into() };
+        let all = self.call(rpc::GetProperties, request).expect("the volume exists").properties;
         let found = all.into_iter().find(|property| property.key == key).expect("the key exists");
         format!("{} ({})", found.value, found.source)
     }
@@ -104,14 +86,12 @@ fn a_definition_cannot_need_more_replicas_than_it_has() {
 
 #[test]
 fn fast_media_are_refused_or_reported_on_hard_disks() {
-    use crate::core::placement::pools::{Media, PoolOp, PoolRequest};
     let mut fleet = Fleet::new(3);
     let warns = |fleet: &mut Fleet| fleet.health_codes().contains(&"VOLUME_ON_SLOW_MEDIA".to_owned());
     fleet.create_with("early", 1, "class=high-performance").unwrap();
     assert!(!warns(&mut fleet));
     let drive = *fleet.state.drives().keys().next().unwrap();
-    let op = PoolOp::SetMedia { drive, media: Some(Media::Hdd) };
-    fleet.code(AdminRequest::Pools(PoolRequest::Change(op))).unwrap();
+    fleet.code(media_request(drive, v1::Media::Hdd)).unwrap();
     assert!(warns(&mut fleet));
     for pairs in ["class=high-performance", "media=ssd", "media=nvme pool=default"] {
         assert_eq!(fleet.create_with("v", 1, pairs), Err(ErrorCode::SLOW_MEDIA));
@@ -172,8 +152,7 @@ fn only_the_deletion_of_the_claim_that_has_opted_out_skips_the_trash() {
     fleet.clone_with("parent", "clone", "").unwrap();
     fleet.code(delete_request("manual", false, false)).unwrap();
     for name in ["scratch", "parent", "clone"] {
-        let action = Action::Retire;
-        fleet.code(AdminRequest::Provision { name: name.into(), action }).unwrap();
+        fleet.code(retire_request(name)).unwrap();
     }
     fleet.run(Span::secs(30));
     let kept = Vec::from_iter(fleet.state.trash().values().map(|row| row.volume.name.as_str()));
@@ -201,9 +180,8 @@ fn no_way_into_a_project_exceeds_its_quota() {
     for (name, mib) in [("p/a", 12), ("p/b", 4), ("p2/x", 8), ("outside", 8)] {
         fleet.create_with(name, mib, "").unwrap();
     }
-    let resize =
-        |name: &str, mib| AdminRequest::VolumeResize { name: name.into(), size: mib * MIB, shrink: None };
-    let restore = |to: &str| AdminRequest::VolumeRestore { name: "p2/x".into(), to: Some(to.into()) };
+    let resize = |name: &str, mib| resize_request(name, mib * MIB);
+    let restore = |to: &str| restore_request("p2/x", Some(to));
     assert_eq!(fleet.create_with("p/c", 5, ""), Err(ErrorCode::PROJECT_QUOTA));
     assert_eq!(
         fleet.create_with("p/a", 12, ""),
@@ -215,10 +193,7 @@ fn no_way_into_a_project_exceeds_its_quota() {
         (fleet.code(resize("p/b", 9)), fleet.code(resize("p/a", 13))),
         (Err(ErrorCode::PROJECT_QUOTA), Err(ErrorCode::VOLUME_TOO_LARGE))
     );
-    assert_eq!(
-        fleet.code(AdminRequest::VolumeRename { name: "outside".into(), to: "p/c".into() }),
-        Err(ErrorCode::PROJECT_QUOTA)
-    );
+    assert_eq!(fleet.code(rename_request("outside", "p/c")), Err(ErrorCode::PROJECT_QUOTA));
     fleet.code(delete_request("p2/x", false, false)).unwrap();
     assert_eq!(
         (fleet.code(restore("p/x")), fleet.code(restore("q/x"))),
@@ -227,7 +202,7 @@ fn no_way_into_a_project_exceeds_its_quota() {
     fleet.code(resize("p/b", 8)).unwrap();
 
     fleet.define(Owner::Project, "p", "quota=1MiB").unwrap();
-    fleet.code(AdminRequest::VolumeRename { name: "p/a".into(), to: "p/renamed".into() }).unwrap();
+    fleet.code(rename_request("p/a", "p/renamed")).unwrap();
     assert_eq!(
         fleet.undefine(Owner::Project, "p2"),
         Err(ErrorCode::DEFINITION_IN_USE),
@@ -258,24 +233,18 @@ fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
 #[test]
 fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
     let mut fleet = Fleet::new(3);
-    let schedules = vec!["daily".into()];
-    let retention = Retention { last: 2, ..Retention::default() };
     assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(ErrorCode::NOT_FOUND));
-    fleet
-        .code(AdminRequest::PolicyCreate { name: "daily".into(), schedules, jitter_ms: 0, retention })
-        .unwrap();
+    fleet.code(policy_request("daily", "daily", 0, 2)).unwrap();
     fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=1").unwrap();
     assert_eq!(fleet.create_with("v", 8, "class=c"), Err(ErrorCode::SNAPSHOT_LIMIT));
-    assert_eq!(
-        fleet.code(AdminRequest::PolicyDelete { name: "daily".into() }),
-        Err(ErrorCode::DEFINITION_IN_USE)
-    );
+    let delete = v1::DeletePolicyRequest { name: "daily".into(), ..Default::default() };
+    assert_eq!(fleet.code(Request::new(rpc::DeletePolicy, delete)), Err(ErrorCode::DEFINITION_IN_USE));
 
     fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=3").unwrap();
     fleet.create_with("v", 8, "class=c").unwrap();
     assert_eq!(fleet.property("v", "snapshot_policy"), "daily (class c)");
-    fleet.code(snapshot_request("v", "a", 1)).unwrap();
-    assert_eq!(fleet.code(snapshot_request("v", "b", 2)), Err(ErrorCode::SNAPSHOT_LIMIT));
+    fleet.code(snapshot_request("v", "a")).unwrap();
+    assert_eq!(fleet.code(snapshot_request("v", "b")), Err(ErrorCode::SNAPSHOT_LIMIT));
     assert_eq!(fleet.undefine(Owner::Class, "c"), Err(ErrorCode::DEFINITION_IN_USE));
 }
 
@@ -304,7 +273,7 @@ fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() 
     assert!(fleet.state.trash().is_empty());
     fleet.change_leader();
     fleet.until("the idle volume has expired", 40, |fleet| fleet.state.volume_named("idle").is_none());
-    fleet.code(AdminRequest::VolumeRestore { name: "idle".into(), to: None }).unwrap();
+    fleet.code(restore_request("idle", None)).unwrap();
     fleet.run(Span::secs(90));
     assert_eq!((fleet.state.volumes().len(), fleet.event_messages("VolumeExpired").len()), (3, 1));
 }

@@ -1,3 +1,3 @@
 //! Tests of projects.
 
-pub(crate) mod catalog;
+mod catalog;

@@ -1,21 +1,30 @@
 //! A host of an orchestrator loses its volumes automatically only if nothing shows that it is running.
 
-use crate::AdminRequest;
-use crate::features::publications::Action;
 use crate::testing::fleet::{Fleet, Purpose};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionState, VolumeRef};
 use proto::{NodeId, ProcessNumber, RequestId, Span};
+use schema::{rpc, v1};
+
+/// Publishes `v` to a host, which claims it with `device` as its mapping and its ticket.
+fn publish_and_claim(fleet: &mut Fleet, host: &str, device: u64, migratable: bool) {
+    let publish =
+        v1::PublishVolumeRequest { name: "v".into(), host: host.into(), migratable, ..Default::default() };
+    fleet.call(rpc::PublishVolume, publish).expect("the host may use the volume");
+    let claim = v1::ClaimVolumeRequest {
+        name: "v".into(),
+        host: host.into(),
+        mapping: device,
+        ticket: device,
+        ..Default::default()
+    };
+    fleet.call(rpc::ClaimVolume, claim).expect("the volume is published to the host");
+}
 
 fn published() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.ready("v", 16);
-    for action in [
-        Action::Publish { host: "a".into(), read_only: false },
-        Action::Claim { host: "a".into(), mapping: 1, ticket: 1, resume: false },
-    ] {
-        fleet.admin(AdminRequest::Provision { name: "v".into(), action }).expect("the volume is free");
-    }
+    publish_and_claim(&mut fleet, "a", 1, false);
     fleet
 }
 
@@ -36,7 +45,8 @@ fn open(fleet: &mut Fleet, node: u32, ticket: u64) -> crate::Token {
 
 fn is_fenced_after(fleet: &mut Fleet, secs: u64) -> bool {
     fleet.run(Span::secs(secs));
-    let result = fleet.admin(AdminRequest::HostFence { name: "v".into(), host: "a".into() });
+    let fence = v1::FenceHostRequest { name: "v".into(), host: "a".into(), ..Default::default() };
+    let result = fleet.call(rpc::FenceHost, fence);
     let is_fenced = fleet.show("v").publication.is_none();
     assert_eq!(result.err().map(|refusal| refusal.code()), (!is_fenced).then_some(ErrorCode::HOST_ALIVE));
     is_fenced
@@ -46,12 +56,12 @@ fn is_fenced_after(fleet: &mut Fleet, secs: u64) -> bool {
 fn one_leader_must_miss_the_reports_for_a_whole_period() {
     let mut fleet = published();
     for _ in 0..3 {
-        fleet.admin(AdminRequest::HostReport { host: "a".into() }).expect("the name is valid");
+        fleet.call(rpc::ReportHost, v1::ReportHostRequest { host: "a".into() }).expect("the name is valid");
         assert!(!is_fenced_after(&mut fleet, 25));
     }
     fleet.restart_metads();
     assert!(!is_fenced_after(&mut fleet, 25));
-    fleet.admin(AdminRequest::HostReport { host: "b".into() }).expect("the name is valid");
+    fleet.call(rpc::ReportHost, v1::ReportHostRequest { host: "b".into() }).expect("the name is valid");
     assert!(is_fenced_after(&mut fleet, 10));
 }
 
@@ -70,12 +80,7 @@ fn target_of_a_migration_reads_only_through_a_serving_session() {
     let mut fleet = Fleet::new(3);
     let branch = fleet.ready("v", 16);
     for (host, device) in [("a", 1), ("b", 2)] {
-        for action in [
-            Action::PublishMigratable { host: host.into() },
-            Action::Claim { host: host.into(), mapping: device, ticket: device, resume: false },
-        ] {
-            fleet.admin(AdminRequest::Provision { name: "v".into(), action }).expect("two hosts may join");
-        }
+        publish_and_claim(&mut fleet, host, device, true);
     }
     open(&mut fleet, 1, 1);
     fleet.run(Span::secs(1));

@@ -1,6 +1,6 @@
 //! Publications, tickets, and deleting volumes, snapshots and clones in any order.
 
-use crate::features::publications::Action;
+use crate::features::publications::{self, Action};
 use crate::testing::*;
 use crate::{AdminResponse, Op};
 use errors::ErrorCode;
@@ -219,7 +219,10 @@ fn volume_snapshot_and_clone_can_be_deleted_in_any_order() {
             }
             let remains = |object| !order[..=done].contains(object);
             assert_eq!(world.state.volume_named("v").is_some(), remains('v'), "{order}: {step}");
-            assert_eq!(world.state.retired_name(volume), (!remains('v') && remains('s')).then_some("v"));
+            assert_eq!(
+                publications::retired_name(&world.state, volume),
+                (!remains('v') && remains('s')).then_some("v")
+            );
             assert_eq!(
                 world.state.snapshots_of(volume).count(),
                 usize::from(remains('s')),

@@ -2,6 +2,7 @@
 
 use crate::Op;
 use crate::core::commands::command::{IdlePoint, RewindItem};
+use crate::features::rewind;
 use crate::testing::*;
 use proto::{BranchId, MemberState};
 use schedule::calendar::MINUTE;
@@ -107,5 +108,8 @@ fn restored_metadata_keeps_its_points_hidden_and_drops_none() {
     record(&mut world, &[branch]);
     let restored = world.state.clone().restored(world.at_ms + MINUTE);
     assert_eq!(restored.history(volume).count(), 1);
-    assert_eq!(restored.snapshots_of(volume).count() + restored.droppable_history(volume).count(), 0);
+    assert_eq!(
+        restored.snapshots_of(volume).count() + rewind::droppable_history(&restored, volume).count(),
+        0
+    );
 }

@@ -1,14 +1,19 @@
 //! The recording and the expiry of the rewind history, and the requests that use it.
 
 use crate::features::projects::Owner;
-use crate::features::snapshots::rows::Quota;
-use crate::testing::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
-use crate::{AdminRequest, AdminResponse, MetaState};
+use crate::features::rewind::commands::are_one_instant;
+use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::requests::{
+    attach_policy_request, clone_request, delete_request, policy_request, quota_request, rename_request,
+    resize_request, restore_request, snapshot_request,
+};
+use crate::{AdminResponse, MetaState, Request};
 use errors::ErrorCode;
 use proto::control::{MetaRequest, SessionState};
 use proto::text::format_minute;
-use proto::{BranchId, Epoch, Generation, NodeId, RequestId, Span};
+use proto::{BranchId, Epoch, Generation, NodeId, Span};
 use schedule::calendar::{DAY, MINUTE};
+use schema::{rpc, v1};
 
 /// Creates volumes with these properties and with guests on node 1, before the start of minute 1.
 fn with_guests<const N: usize>(names: [&str; N], properties: &str) -> (Fleet, [BranchId; N]) {
@@ -48,25 +53,25 @@ fn detach(fleet: &mut Fleet, branch: BranchId, clean: bool) {
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean });
 }
 
-fn rewind(names: &[&str], minute: u64) -> AdminRequest {
+fn rewind(names: &[&str], minute: u64) -> Request {
     let names = names.iter().map(|name| name.to_string()).collect();
-    AdminRequest::VolumeRewind { names, minute_ms: minute * MINUTE, id: u128::from(minute) << 96 }
+    let minute_ms = minute * MINUTE;
+    Request::new(rpc::RewindVolumes, v1::RewindVolumesRequest { names, minute_ms, ..Default::default() })
 }
 
 #[test]
 fn points_appear_in_no_list_quota_or_event_and_expire() {
     let (mut fleet, [branch]) = with_guests(["v"], "rewind=2m");
-    let quota = Some(Quota { max: 1, manual_only: false });
-    fleet.code(AdminRequest::VolumeQuota { name: "v".into(), quota }).unwrap();
+    fleet.code(quota_request("v", 1)).unwrap();
     let last_event = fleet.state.header().last_event;
     run_to(&mut fleet, 5);
     assert_eq!(minutes(&mut fleet, "v"), [3, 4, 5]);
     assert_eq!(fleet.state.header().last_event, last_event);
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
-    fleet.code(snapshot_request("v", "s", 1)).unwrap();
+    fleet.code(snapshot_request("v", "s")).unwrap();
     assert_eq!(fleet.show("v").snapshots, ["s"]);
 
-    fleet.code(AdminRequest::VolumeSpace { name: "v".into(), request: RequestId(1) }).unwrap();
+    fleet.measure("v", 1).unwrap();
     assert_eq!(fleet.measures[0].1.retained.count(), 1, "the cost is what the other views do not reference");
     fleet.configure("v", "rewind=none").unwrap();
     run_to(&mut fleet, 6);
@@ -135,7 +140,7 @@ fn a_resize_ends_an_extended_point_whose_age_counts_from_its_last_minute() {
     let (mut fleet, [branch]) = with_guests(["v"], "rewind=2m");
     fleet.idle.insert(branch);
     run_to(&mut fleet, 5);
-    fleet.code(AdminRequest::VolumeResize { name: "v".into(), size: 32 << 20, shrink: None }).unwrap();
+    fleet.code(resize_request("v", 32 << 20)).unwrap();
     run_to(&mut fleet, 7);
     assert_eq!(points(&fleet, branch), [(1, 5), (6, 7)]);
     run_to(&mut fleet, 8);
@@ -153,10 +158,10 @@ fn a_missing_minute_is_refused_and_a_long_gap_is_reported() {
     run_to(&mut fleet, 14);
     assert!(!fleet.health_codes().contains(&"REWIND_INTERRUPTED".to_owned()));
     for minute in [0, 2, 13, 15] {
-        let request = clone_request(Some(&format_minute(minute * MINUTE)), "c", 1);
+        let request = clone_request(Some(&format_minute(minute * MINUTE)), "c");
         assert_eq!(fleet.code(request), Err(ErrorCode::NO_REWIND_POINT), "minute {minute}");
     }
-    fleet.code(clone_request(Some(&format_minute(MINUTE)), "c", 1)).unwrap();
+    fleet.code(clone_request(Some(&format_minute(MINUTE)), "c")).unwrap();
     assert_eq!(fleet.show("c").parent, "v@1970-01-01T00:01Z");
     assert_eq!(minutes(&mut fleet, "v"), [1, 14]);
 }
@@ -221,7 +226,7 @@ fn a_minute_that_the_clock_has_repeated_is_refused_with_both_states() {
     assert_eq!(fleet.code(rewind(&["v"], 4)), Err(ErrorCode::AMBIGUOUS_MINUTE));
 
     let minute = format_minute(4 * MINUTE);
-    let Err(crate::AdminRefusal::Leader(failure)) = fleet.admin(clone_request(Some(&minute), "c", 1)) else {
+    let Err(crate::AdminRefusal::Leader(failure)) = fleet.admin(clone_request(Some(&minute), "c")) else {
         panic!("the clone was not refused");
     };
     let names = Vec::from_iter(failure.cause.split([' ', ',']).filter_map(|word| word.strip_prefix("v@")));
@@ -229,21 +234,19 @@ fn a_minute_that_the_clock_has_repeated_is_refused_with_both_states() {
         Vec::from_iter(fleet.state.points_of(branch).filter(|(_, point)| point.first_ms == 4 * MINUTE));
     assert_eq!(names.len(), 2);
     for (index, clone) in ["earlier", "later"].into_iter().enumerate() {
-        fleet.code(clone_request(Some(names[index]), clone, 2 + index as u128)).unwrap();
+        fleet.code(clone_request(Some(names[index]), clone)).unwrap();
         let clone = fleet.state.volume_named(clone).unwrap().1.branch;
         assert_eq!(fleet.state.branches()[&clone].parent.unwrap().generation, views[index].0.1);
     }
     let unknown = format!("{minute}~0.0");
-    assert_eq!(fleet.code(clone_request(Some(&unknown), "c", 9)), Err(ErrorCode::NO_REWIND_POINT));
+    assert_eq!(fleet.code(clone_request(Some(&unknown), "c")), Err(ErrorCode::NO_REWIND_POINT));
 }
 
 #[test]
 fn a_policy_and_the_history_both_get_every_minute() {
     let (mut fleet, _) = with_guests(["v"], "rewind=1h");
-    let retention = schedule::Retention { last: 9, ..Default::default() };
-    let schedules = vec!["* * * * *".into()];
-    fleet.code(AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention }).unwrap();
-    fleet.code(AdminRequest::PolicyAttach { name: "p".into(), volume: "v".into() }).unwrap();
+    fleet.code(policy_request("p", "* * * * *", 0, 9)).unwrap();
+    fleet.code(attach_policy_request("p", "v")).unwrap();
     run_to(&mut fleet, 3);
     assert_eq!(minutes(&mut fleet, "v"), [1, 2, 3]);
     assert_eq!(fleet.show("v").snapshots.len(), 3);
@@ -267,18 +270,10 @@ fn the_history_follows_its_volume_through_the_trash() {
     let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
     run_to(&mut fleet, 1);
     detach(&mut fleet, branch, true);
-    let name = "v".to_owned();
-    fleet
-        .code(AdminRequest::VolumeDelete {
-            name,
-            force: None,
-            with_snapshots: false,
-            skip_trash: false,
-            allow_clones: false,
-        })
-        .unwrap();
+    let delete = v1::DeleteVolumeRequest { name: "v".into(), ..Default::default() };
+    fleet.code(Request::new(rpc::DeleteVolume, delete)).unwrap();
     run_to(&mut fleet, 2);
-    fleet.code(AdminRequest::VolumeRestore { name: "v".into(), to: None }).unwrap();
+    fleet.code(restore_request("v", None)).unwrap();
     assert_eq!(minutes(&mut fleet, "v"), [1]);
     fleet.code(delete_request("v", true, false)).unwrap();
     assert!(fleet.state.snapshots().is_empty() && fleet.state.branches().is_empty());
@@ -298,28 +293,21 @@ fn only_a_request_that_names_the_window_shortens_a_history() {
     assert_eq!(fleet.define(Owner::Class, "standard", "iops=500"), refused);
     assert_eq!(fleet.undefine(Owner::Class, "standard"), refused);
 
-    let rename = |name: &str, to: &str| AdminRequest::VolumeRename { name: name.into(), to: to.into() };
-    fleet.code(rename("v", "lab/v")).unwrap();
+    fleet.code(rename_request("v", "lab/v")).unwrap();
     fleet.configure("lab/v", "class=none").unwrap();
-    assert_eq!(fleet.code(rename("lab/v", "v")), refused);
+    assert_eq!(fleet.code(rename_request("lab/v", "v")), refused);
     assert_eq!(fleet.define(Owner::Project, "lab", ""), refused);
     fleet.configure("lab/v", "class=brief rewind=inherit").unwrap();
-    fleet.code(rename("lab/v", "v")).unwrap();
+    fleet.code(rename_request("lab/v", "v")).unwrap();
 }
 
 #[test]
 fn a_snapshot_policy_captures_each_group_at_one_instant_or_not_at_all() {
     let names = ["vm-1-disk-0", "vm-1-disk-1", "vm-2-disk-0", "vm-2-disk-1"];
     let (mut fleet, branches) = with_guests(names, "rewind=none");
-    let create = AdminRequest::PolicyCreate {
-        name: "p".into(),
-        schedules: vec!["2 * * * *".into()],
-        jitter_ms: MINUTE,
-        retention: schedule::Retention { last: 1, ..Default::default() },
-    };
-    fleet.admin(create).unwrap();
+    fleet.admin(policy_request("p", "2 * * * *", MINUTE, 1)).unwrap();
     for name in names {
-        fleet.admin(AdminRequest::PolicyAttach { name: "p".into(), volume: name.into() }).unwrap();
+        fleet.admin(attach_policy_request("p", name)).unwrap();
     }
     let views = |fleet: &Fleet| Vec::from_iter(fleet.state.snapshots().keys().copied());
     fleet.node_mut(1).sessions.get_mut(&branches[1]).unwrap().state = SessionState::Opening;
@@ -335,6 +323,6 @@ fn a_snapshot_policy_captures_each_group_at_one_instant_or_not_at_all() {
         run_to(&mut fleet, minute);
         let views = views(&fleet);
         assert_eq!(views.len(), 4);
-        assert!(views.chunks(2).all(|guest| fleet.state.are_one_instant(guest)));
+        assert!(views.chunks(2).all(|guest| are_one_instant(&fleet.state, guest)));
     }
 }

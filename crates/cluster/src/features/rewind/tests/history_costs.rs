@@ -1,8 +1,10 @@
 //! The work and the Raft commands that a rewind history costs, by its length and by the size and number of volumes.
 
+use crate::features::rewind;
 use crate::features::rewind::commands::POINTS_PER_COMMAND;
-use crate::testing::fleet::{Fleet, drive, snapshot_request};
-use crate::{AdminRequest, Command, MetaState, Op, Proposal, Table};
+use crate::testing::fleet::{Fleet, drive};
+use crate::testing::requests::snapshot_request;
+use crate::{Command, MetaState, Op, Proposal, Table};
 use proto::work::{Unit, Work};
 use proto::{BranchId, Span};
 use schedule::calendar::MINUTE;
@@ -18,7 +20,13 @@ fn record_minute(fleet: &mut Fleet) -> usize {
     let before = fleet.log.len();
     let minute_ms = skip_to_next_minute(fleet);
     fleet.run(Span::secs(2));
-    assert!(fleet.state.volumes().keys().all(|volume| fleet.state.last_minute(*volume) == Some(minute_ms)));
+    assert!(
+        fleet
+            .state
+            .volumes()
+            .keys()
+            .all(|volume| rewind::last_minute(&fleet.state, *volume) == Some(minute_ms))
+    );
     fleet.log.len() - before
 }
 
@@ -35,7 +43,7 @@ fn seal(fleet: &mut Fleet, branch: BranchId) {
 fn aged(chunks: u64, points: usize) -> (Fleet, BranchId) {
     let (mut fleet, branch) = Fleet::with_volume(3, chunks * 16);
     for number in 0..points / 2 {
-        fleet.admin(snapshot_request("v", &format!("s{number}"), number as u128)).expect("the name is free");
+        fleet.admin(snapshot_request("v", &format!("s{number}"))).expect("the name is free");
     }
     fleet.configure("v", "rewind=24h").expect("the volume exists");
     (0..points).for_each(|_| seal(&mut fleet, branch));
@@ -73,8 +81,8 @@ fn a_minute_a_snapshot_and_the_status_cost_the_same_at_any_age() {
         fleet.guest(1, branch);
         let ((), work) = Work::measure(|| {
             record_minute(&mut fleet);
-            fleet.admin_delayed(snapshot_request("v", "new", u128::MAX)).unwrap();
-            fleet.admin(AdminRequest::ClusterStatus).unwrap();
+            fleet.admin_delayed(snapshot_request("v", "new")).unwrap();
+            fleet.status();
         });
         work.of(Unit::View)
     });

@@ -23,6 +23,7 @@ use crate::core::sessions::in_use::Part;
 use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::features::snapshots::rows::{Policy, PolicyBinding, Quota};
+use crate::features::{backups, projects};
 use crate::state::MetaState;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, VolumeId};
@@ -50,318 +51,323 @@ impl PolicyBinding {
     }
 }
 
-impl MetaState {
-    pub(crate) fn apply_policy_create(
-        &mut self,
-        at: u64,
-        name: &str,
-        schedules: &[Schedule],
-        jitter_ms: u64,
-        retention: Retention,
-        max_snapshots: u64,
-    ) -> Decision {
-        check_policy(name, schedules, &retention, max_snapshots)?;
-        if self.policy_named(name).is_some() {
-            return Err(AdminRefusal::Exists { noun: ObjectKind::Policy, name: name.to_owned() });
-        }
-        self.header.last_policy += 1;
-        let id = PolicyId(self.header.last_policy);
-        let schedules = schedules.to_vec();
-        let row =
-            Policy { name: name.to_owned(), schedules, jitter_ms, retention, max_snapshots, created_ms: at };
-        self.policies.insert(id, row);
-        self.mark_dirty(Key::Policy(id));
-        self.log_event(at, EventKind::PolicyCreated { name: name.to_owned() });
-        Ok(AdminResponse::Done)
+pub(crate) fn apply_policy_create(
+    state: &mut MetaState,
+    at: u64,
+    name: &str,
+    schedules: &[Schedule],
+    jitter_ms: u64,
+    retention: Retention,
+    max_snapshots: u64,
+) -> Decision {
+    check_policy(name, schedules, &retention, max_snapshots)?;
+    if find_policy(state, name).is_ok() {
+        return Err(AdminRefusal::Exists { noun: ObjectKind::Policy, name: name.to_owned() });
     }
+    state.header.last_policy += 1;
+    let id = PolicyId(state.header.last_policy);
+    let schedules = schedules.to_vec();
+    let row =
+        Policy { name: name.to_owned(), schedules, jitter_ms, retention, max_snapshots, created_ms: at };
+    state.policies.insert(id, row);
+    state.mark_dirty(Key::Policy(id));
+    state.log_event(at, EventKind::PolicyCreated { name: name.to_owned() });
+    Ok(AdminResponse::Done)
+}
 
-    pub(crate) fn apply_policy_delete(&mut self, at: u64, id: PolicyId) -> Decision {
-        let name = self.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
-        let live = self.policy_volumes(id).filter_map(|v| Some(self.volumes.get(&v)?.name.clone()));
-        let volumes: Vec<String> = live.take(NAMES_SHOWN_MAX).collect();
-        if !volumes.is_empty() {
-            return Err(AdminRefusal::PolicyInUse { name, volumes });
-        }
-        // Volumes in the trash lose the policy, and will not have it if they are restored.
-        for volume in self.policy_volumes(id).collect::<Vec<_>>() {
-            self.policy_bindings.remove(&(volume, id));
-            self.mark_dirty(Key::PolicyUse(volume, id));
-        }
-        self.policies.remove(&id);
-        self.mark_dirty(Key::Policy(id));
-        self.log_event(at, EventKind::PolicyDeleted { name });
-        Ok(AdminResponse::Done)
+pub(crate) fn apply_policy_delete(state: &mut MetaState, at: u64, id: PolicyId) -> Decision {
+    let name = state.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
+    let live = policy_volumes(state, id).filter_map(|v| Some(state.volumes.get(&v)?.name.clone()));
+    let volumes: Vec<String> = live.take(NAMES_SHOWN_MAX).collect();
+    if !volumes.is_empty() {
+        return Err(AdminRefusal::PolicyInUse { name, volumes });
     }
+    // Volumes in the trash lose the policy, and will not have it if they are restored.
+    for volume in policy_volumes(state, id).collect::<Vec<_>>() {
+        state.policy_bindings.remove(&(volume, id));
+        state.mark_dirty(Key::PolicyUse(volume, id));
+    }
+    state.policies.remove(&id);
+    state.mark_dirty(Key::Policy(id));
+    state.log_event(at, EventKind::PolicyDeleted { name });
+    Ok(AdminResponse::Done)
+}
 
-    pub(crate) fn apply_policy_attach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
-        let policy = self.policies.get(&id).ok_or_else(|| no_policy(id))?;
-        let name = self.live_name(volume)?;
-        if self.policy_bindings.contains_key(&(volume, id)) {
-            return Ok(AdminResponse::Done);
-        }
-        if let Some(quota) = self.quotas.get(&volume).filter(|q| !q.manual_only) {
-            let needs = self.quota_demand(volume, Some(id));
-            if needs > u64::from(quota.max) {
-                let policy = policy.name.clone();
-                let max = quota.max;
-                return Err(AdminRefusal::PolicyConflict { policy, name, needs, max });
-            }
-        }
-        let policy = policy.name.clone();
-        // Slots before the attachment do not count as missed.
-        let binding = PolicyBinding {
-            attached: self.applied(),
-            last_run_ms: None,
-            last_slot_ms: at,
-            previous_slot_ms: at,
-        };
-        self.policy_bindings.insert((volume, id), binding);
-        self.mark_dirty(Key::PolicyUse(volume, id));
-        self.record_change(Change::Policies);
-        self.log_event(at, EventKind::PolicyAttached { policy, name });
-        Ok(AdminResponse::Done)
+pub(crate) fn apply_policy_attach(
+    state: &mut MetaState,
+    at: u64,
+    id: PolicyId,
+    volume: VolumeId,
+) -> Decision {
+    let policy = state.policies.get(&id).ok_or_else(|| no_policy(id))?;
+    let name = state.live_name(volume)?;
+    if state.policy_bindings.contains_key(&(volume, id)) {
+        return Ok(AdminResponse::Done);
     }
+    if let Some(quota) = state.quotas.get(&volume).filter(|q| !q.manual_only) {
+        let needs = quota_demand(state, volume, Some(id));
+        if needs > u64::from(quota.max) {
+            let policy = policy.name.clone();
+            let max = quota.max;
+            return Err(AdminRefusal::PolicyConflict { policy, name, needs, max });
+        }
+    }
+    let policy = policy.name.clone();
+    // Slots before the attachment do not count as missed.
+    let binding = PolicyBinding {
+        attached: state.applied(),
+        last_run_ms: None,
+        last_slot_ms: at,
+        previous_slot_ms: at,
+    };
+    state.policy_bindings.insert((volume, id), binding);
+    state.mark_dirty(Key::PolicyUse(volume, id));
+    state.record_change(Change::Policies);
+    state.log_event(at, EventKind::PolicyAttached { policy, name });
+    Ok(AdminResponse::Done)
+}
 
-    pub(crate) fn apply_policy_detach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
-        let policy = self.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
-        let name = self.live_name(volume)?;
-        if self.policy_bindings.remove(&(volume, id)).is_none() {
-            return Err(AdminRefusal::PolicyNotAttached { policy, name });
-        }
-        self.mark_dirty(Key::PolicyUse(volume, id));
-        self.record_change(Change::Policies);
-        self.log_event(at, EventKind::PolicyDetached { policy, name });
-        Ok(AdminResponse::Done)
+pub(crate) fn apply_policy_detach(
+    state: &mut MetaState,
+    at: u64,
+    id: PolicyId,
+    volume: VolumeId,
+) -> Decision {
+    let policy = state.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
+    let name = state.live_name(volume)?;
+    if state.policy_bindings.remove(&(volume, id)).is_none() {
+        return Err(AdminRefusal::PolicyNotAttached { policy, name });
     }
+    state.mark_dirty(Key::PolicyUse(volume, id));
+    state.record_change(Change::Policies);
+    state.log_event(at, EventKind::PolicyDetached { policy, name });
+    Ok(AdminResponse::Done)
+}
 
-    pub(crate) fn apply_quota(&mut self, at: u64, volume: VolumeId, quota: Option<Quota>) -> Decision {
-        let name = self.live_name(volume)?;
-        if let Some(q) = quota.filter(|q| !q.manual_only) {
-            let needs = self.quota_demand(volume, None);
-            let mut uses = self.policies_of(volume);
-            if let Some(policy) = uses.next().filter(|_| needs > u64::from(q.max)) {
-                let policy = self.policies[&policy].name.clone();
-                return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
-            }
-            drop(uses);
+pub(crate) fn apply_quota(
+    state: &mut MetaState,
+    at: u64,
+    volume: VolumeId,
+    quota: Option<Quota>,
+) -> Decision {
+    let name = state.live_name(volume)?;
+    if let Some(q) = quota.filter(|q| !q.manual_only) {
+        let needs = quota_demand(state, volume, None);
+        let mut uses = policies_of(state, volume);
+        if let Some(policy) = uses.next().filter(|_| needs > u64::from(q.max)) {
+            let policy = state.policies[&policy].name.clone();
+            return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
         }
-        match quota {
-            Some(q) => drop(self.quotas.insert(volume, q)),
-            None => drop(self.quotas.remove(&volume)),
-        }
-        self.mark_dirty(Key::Quota(volume));
-        self.log_event(at, EventKind::QuotaSet { name, max: quota.map(|q| q.max) });
-        Ok(AdminResponse::Done)
+        drop(uses);
     }
+    match quota {
+        Some(q) => drop(state.quotas.insert(volume, q)),
+        None => drop(state.quotas.remove(&volume)),
+    }
+    state.mark_dirty(Key::Quota(volume));
+    state.log_event(at, EventKind::QuotaSet { name, max: quota.map(|q| q.max) });
+    Ok(AdminResponse::Done)
+}
 
-    /// Refuses a manual snapshot that would exceed the volume's quota.
-    pub fn check_quota(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
-        self.check_snapshot_limit(volume, None)?;
-        let Some(quota) = self.quotas.get(&volume) else { return Ok(()) };
-        let manual = self.charged_snapshots(volume).filter(|s| self.is_manual(s)).count() as u64;
-        let taken = if quota.manual_only { manual } else { self.quota_demand(volume, None) };
-        if taken < u64::from(quota.max) {
-            return Ok(());
-        }
-        let reserved = taken - manual.min(taken);
-        Err(AdminRefusal::QuotaFull { name: self.live_name(volume)?, max: quota.max, manual, reserved })
+/// Refuses a manual snapshot that would exceed the volume's quota.
+pub fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    projects::check_snapshot_limit(state, volume, None)?;
+    let Some(quota) = state.quotas.get(&volume) else { return Ok(()) };
+    let manual = charged_snapshots(state, volume).filter(|s| is_manual(state, s)).count() as u64;
+    let taken = if quota.manual_only { manual } else { quota_demand(state, volume, None) };
+    if taken < u64::from(quota.max) {
+        return Ok(());
     }
+    let reserved = taken - manual.min(taken);
+    Err(AdminRefusal::QuotaFull { name: state.live_name(volume)?, max: quota.max, manual, reserved })
+}
 
-    /// Refuses a snapshot with these labels and marks if it would exceed the bound that applies to it.
-    pub(crate) fn check_snapshot_bound(
-        &self,
-        volume: VolumeId,
-        labels: &BTreeMap<String, String>,
-    ) -> Result<(), AdminRefusal> {
-        if !marks::is_system(labels) {
-            return self.check_quota(volume);
-        }
-        // A recall only brings back the snapshots that the volume had, and must not lose any.
-        let is_bounded = |labels: &BTreeMap<String, String>| {
-            marks::is_system(labels) && !labels.contains_key(marks::RECALLED)
-        };
-        let count = self.snapshots_of(volume).filter(|(_, s)| is_bounded(&s.labels)).count();
-        if is_bounded(labels) && count >= SYSTEM_SNAPSHOTS_MAX {
-            return Err(AdminRefusal::TooManySnapshots {
-                name: self.live_name(volume)?,
-                max: SYSTEM_SNAPSHOTS_MAX as u64,
-            });
-        }
-        Ok(())
+/// Refuses a snapshot with these labels and marks if it would exceed the bound that applies to it.
+pub(crate) fn check_snapshot_bound(
+    state: &MetaState,
+    volume: VolumeId,
+    labels: &BTreeMap<String, String>,
+) -> Result<(), AdminRefusal> {
+    if !marks::is_system(labels) {
+        return check_quota(state, volume);
     }
+    // A recall only brings back the snapshots that the volume had, and must not lose any.
+    let is_bounded =
+        |labels: &BTreeMap<String, String>| marks::is_system(labels) && !labels.contains_key(marks::RECALLED);
+    let count = state.snapshots_of(volume).filter(|(_, s)| is_bounded(&s.labels)).count();
+    if is_bounded(labels) && count >= SYSTEM_SNAPSHOTS_MAX {
+        return Err(AdminRefusal::TooManySnapshots {
+            name: state.live_name(volume)?,
+            max: SYSTEM_SNAPSHOTS_MAX as u64,
+        });
+    }
+    Ok(())
+}
 
-    /// Returns the snapshots that count against the volume's quotas. A snapshot of the system counts while it is
-    /// protected, because a user has then chosen to keep it.
-    fn charged_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
-        let all = self.snapshots_of(volume).map(|(_, snapshot)| snapshot);
-        all.filter(move |s| !marks::is_system(&s.labels) || s.protect_until_uptime_ms > self.uptime_ms())
-    }
+/// Returns the snapshots that count against the volume's quotas. A snapshot of the system counts while it is
+/// protected, because a user has then chosen to keep it.
+fn charged_snapshots(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
+    let all = state.snapshots_of(volume).map(|(_, snapshot)| snapshot);
+    all.filter(move |s| !marks::is_system(&s.labels) || s.protect_until_uptime_ms > state.uptime_ms())
+}
 
-    /// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was
-    /// detached and attached again count as manual, because detaching promised to keep them.
-    fn is_manual(&self, s: &Snapshot) -> bool {
-        let uses = |m: &PolicyOrigin| {
-            self.policy_bindings.get(&(s.volume, m.policy)).is_some_and(|u| u.attached == m.binding)
-        };
-        !s.policy.as_ref().is_some_and(uses)
-    }
+/// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was
+/// detached and attached again count as manual, because detaching promised to keep them.
+fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
+    let uses = |m: &PolicyOrigin| {
+        state.policy_bindings.get(&(s.volume, m.policy)).is_some_and(|u| u.attached == m.binding)
+    };
+    !s.policy.as_ref().is_some_and(uses)
+}
 
-    /// Returns the quota that the volume needs: its manual snapshots, plus the steady-state count of each
-    /// attached policy and of `more`. A policy that has more snapshots than that, because some are protected
-    /// or have clones, counts with its actual number.
-    pub(crate) fn quota_demand(&self, volume: VolumeId, more: Option<PolicyId>) -> u64 {
-        let mut manual = 0;
-        let mut by_policy = BTreeMap::<PolicyId, u64>::new();
-        for s in self.charged_snapshots(volume) {
-            match s.policy.filter(|_| !self.is_manual(s)) {
-                Some(m) => *by_policy.entry(m.policy).or_default() += 1,
-                None => manual += 1,
-            }
-        }
-        let all: BTreeSet<PolicyId> = self.policies_of(volume).chain(more).collect();
-        let has = |p: &PolicyId| by_policy.get(p).copied().unwrap_or(0);
-        manual + all.iter().filter_map(|p| Some(self.policies.get(p)?.max_snapshots.max(has(p)))).sum::<u64>()
-    }
-
-    /// Starts the snapshots for a slot. They are sealed like any other group.
-    pub(crate) fn apply_policy_run(
-        &mut self,
-        at: u64,
-        id: PolicyId,
-        items: &[SnapshotItem],
-        slot_ms: u64,
-    ) -> Decision {
-        if !self.policies.contains_key(&id) {
-            return Err(no_policy(id));
-        }
-        for item in items {
-            if !self
-                .policy_bindings
-                .get(&(item.volume, id))
-                .is_some_and(|binding| binding.may_run(slot_ms, at))
-            {
-                // The policy was detached in the meantime, or this slot has already run.
-                return Err(AdminRefusal::Changed { name: self.live_name(item.volume)? });
-            }
-            check_name(&item.name)?;
-        }
-        let owner = SnapshotOwner::Policy { policy: id, slot_ms };
-        let response = self.begin_seal(at, items, &BTreeMap::new(), 0, owner)?;
-        for item in items {
-            let row = self.policy_bindings.get_mut(&(item.volume, id)).expect("looked up above");
-            row.previous_slot_ms = row.last_slot_ms;
-            row.last_slot_ms = slot_ms;
-            self.mark_dirty(Key::PolicyUse(item.volume, id));
-        }
-        self.record_change(Change::Policies);
-        Ok(response)
-    }
-
-    /// Makes the slot due again after the seal of its run was aborted.
-    pub(crate) fn on_run_aborted(&mut self, volume: VolumeId, origin: PolicyOrigin) {
-        let key = (volume, origin.policy);
-        if let Some(row) = self.policy_bindings.get_mut(&key).filter(|u| u.last_slot_ms == origin.slot_ms) {
-            row.last_slot_ms = row.previous_slot_ms;
-            self.mark_dirty(Key::PolicyUse(key.0, key.1));
-            self.record_change(Change::Policies);
+/// Returns the quota that the volume needs: its manual snapshots, plus the steady-state count of each
+/// attached policy and of `more`. A policy that has more snapshots than that, because some are protected
+/// or have clones, counts with its actual number.
+pub(crate) fn quota_demand(state: &MetaState, volume: VolumeId, more: Option<PolicyId>) -> u64 {
+    let mut manual = 0;
+    let mut by_policy = BTreeMap::<PolicyId, u64>::new();
+    for s in charged_snapshots(state, volume) {
+        match s.policy.filter(|_| !is_manual(state, s)) {
+            Some(m) => *by_policy.entry(m.policy).or_default() += 1,
+            None => manual += 1,
         }
     }
+    let all: BTreeSet<PolicyId> = policies_of(state, volume).chain(more).collect();
+    let has = |p: &PolicyId| by_policy.get(p).copied().unwrap_or(0);
+    manual + all.iter().filter_map(|p| Some(state.policies.get(p)?.max_snapshots.max(has(p)))).sum::<u64>()
+}
 
-    /// Records a run whose snapshot has been sealed, and deletes the snapshots that this has made expire.
-    pub(crate) fn on_run_sealed(&mut self, at: u64, volume: VolumeId, origin: PolicyOrigin) {
-        let binding = self.policy_bindings.get_mut(&(volume, origin.policy));
-        let Some(binding) = binding.filter(|binding| binding.attached == origin.binding) else { return };
-        binding.last_run_ms = Some(origin.slot_ms);
-        self.mark_dirty(Key::PolicyUse(volume, origin.policy));
-        if !self.header.clock.jumped_recently() && !self.is_paused() {
-            self.apply_retention(at, volume, origin);
+/// Starts the snapshots for a slot. They are sealed like any other group.
+pub(crate) fn apply_policy_run(
+    state: &mut MetaState,
+    at: u64,
+    id: PolicyId,
+    items: &[SnapshotItem],
+    slot_ms: u64,
+) -> Decision {
+    if !state.policies.contains_key(&id) {
+        return Err(no_policy(id));
+    }
+    for item in items {
+        if !state.policy_bindings.get(&(item.volume, id)).is_some_and(|binding| binding.may_run(slot_ms, at))
+        {
+            // The policy was detached in the meantime, or this slot has already run.
+            return Err(AdminRefusal::Changed { name: state.live_name(item.volume)? });
         }
+        check_name(&item.name)?;
     }
+    let owner = SnapshotOwner::Policy { policy: id, slot_ms };
+    let response = state.begin_seal(at, items, &BTreeMap::new(), 0, owner)?;
+    for item in items {
+        let row = state.policy_bindings.get_mut(&(item.volume, id)).expect("looked up above");
+        row.previous_slot_ms = row.last_slot_ms;
+        row.last_slot_ms = slot_ms;
+        state.mark_dirty(Key::PolicyUse(item.volume, id));
+    }
+    state.record_change(Change::Policies);
+    Ok(response)
+}
 
-    fn apply_retention(&mut self, at: u64, volume: VolumeId, newest: PolicyOrigin) {
-        let Some(policy) = self.policies.get(&newest.policy) else { return };
-        // A snapshot that is dated after the newest one would take the place of a current one for as long as its
-        // date is ahead. It is not deleted either, because the present clock may be the wrong one.
-        let counts = |m: &PolicyOrigin| m.binding == newest.binding && m.slot_ms <= newest.slot_ms;
-        let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state == SnapshotState::Sealed);
-        let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
-            self.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
-        let mut kept = policy.retention.retained(&slots);
-        // After the clock was set back, the snapshots that were taken last do not have the latest slots.
-        kept.extend((0..keys.len()).rev().take(policy.retention.last as usize));
-        let mut names = Vec::new();
-        let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
-        for key in surplus {
-            let free = self.snapshots[&key].protected_until(at, self.uptime_ms()).is_none()
-                && self.clones_of(key).is_empty()
-                && self.check_unused(volume, Part::Snapshot(key)).is_ok();
-            if !free {
-                continue;
-            }
-            names.push(self.snapshot_name(key.0, key.1));
-            self.remove_snapshot(key.0, key.1);
-            self.queue_retention_lists(key.0);
-            self.views_changed(key.0);
-            self.erase_if_unreferenced(key.0);
+/// Makes the slot due again after the seal of its run was aborted.
+pub(crate) fn on_run_aborted(state: &mut MetaState, volume: VolumeId, origin: PolicyOrigin) {
+    let key = (volume, origin.policy);
+    if let Some(row) = state.policy_bindings.get_mut(&key).filter(|u| u.last_slot_ms == origin.slot_ms) {
+        row.last_slot_ms = row.previous_slot_ms;
+        state.mark_dirty(Key::PolicyUse(key.0, key.1));
+        state.record_change(Change::Policies);
+    }
+}
+
+/// Records a run whose snapshot has been sealed, and deletes the snapshots that this has made expire.
+pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, origin: PolicyOrigin) {
+    let binding = state.policy_bindings.get_mut(&(volume, origin.policy));
+    let Some(binding) = binding.filter(|binding| binding.attached == origin.binding) else { return };
+    binding.last_run_ms = Some(origin.slot_ms);
+    state.mark_dirty(Key::PolicyUse(volume, origin.policy));
+    if !state.header.clock.jumped_recently() && !backups::is_paused(state) {
+        apply_retention(state, at, volume, origin);
+    }
+}
+
+fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: PolicyOrigin) {
+    let Some(policy) = state.policies.get(&newest.policy) else { return };
+    // A snapshot that is dated after the newest one would take the place of a current one for as long as its
+    // date is ahead. It is not deleted either, because the present clock may be the wrong one.
+    let counts = |m: &PolicyOrigin| m.binding == newest.binding && m.slot_ms <= newest.slot_ms;
+    let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state == SnapshotState::Sealed);
+    let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
+        state.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
+    let mut kept = policy.retention.retained(&slots);
+    // After the clock was set back, the snapshots that were taken last do not have the latest slots.
+    kept.extend((0..keys.len()).rev().take(policy.retention.last as usize));
+    let mut names = Vec::new();
+    let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
+    for key in surplus {
+        let free = state.snapshots[&key].protected_until(at, state.uptime_ms()).is_none()
+            && state.clones_of(key).is_empty()
+            && state.check_unused(volume, Part::Snapshot(key)).is_ok();
+        if !free {
+            continue;
         }
-        if !names.is_empty() {
-            self.log_event(at, EventKind::PolicyPruned { names });
-        }
+        names.push(state.snapshot_name(key.0, key.1));
+        state.remove_snapshot(key.0, key.1);
+        state.queue_retention_lists(key.0);
+        state.views_changed(key.0);
+        state.erase_if_unreferenced(key.0);
     }
+    if !names.is_empty() {
+        state.log_event(at, EventKind::PolicyPruned { names });
+    }
+}
 
-    /// Removes the policy bindings and the quota of an erased volume.
-    pub(crate) fn forget_policies(&mut self, volume: VolumeId) {
-        let uses: Vec<PolicyId> = self.policies_of(volume).collect();
-        for id in uses {
-            self.policy_bindings.remove(&(volume, id));
-            self.mark_dirty(Key::PolicyUse(volume, id));
-        }
-        if self.quotas.remove(&volume).is_some() {
-            self.mark_dirty(Key::Quota(volume));
-        }
+/// Removes the policy bindings and the quota of an erased volume.
+pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
+    let uses: Vec<PolicyId> = policies_of(state, volume).collect();
+    for id in uses {
+        state.policy_bindings.remove(&(volume, id));
+        state.mark_dirty(Key::PolicyUse(volume, id));
     }
+    if state.quotas.remove(&volume).is_some() {
+        state.mark_dirty(Key::Quota(volume));
+    }
+}
 
-    /// Returns the name of a volume, or a refusal if it is missing or in the trash.
-    pub(crate) fn live_name(&self, volume: VolumeId) -> Result<String, AdminRefusal> {
-        Ok(self.live_volume(volume)?.name.clone())
-    }
+// Read-only accessors.
 
-    // Read-only accessors.
+/// Returns all policies.
+pub fn policies(state: &MetaState) -> &BTreeMap<PolicyId, Policy> {
+    &state.policies
+}
 
-    /// Returns all policies.
-    pub fn policies(&self) -> &BTreeMap<PolicyId, Policy> {
-        &self.policies
-    }
-    /// Returns all bindings of policies to volumes.
-    pub fn policy_bindings(&self) -> &BTreeMap<(VolumeId, PolicyId), PolicyBinding> {
-        &self.policy_bindings
-    }
-    /// Returns the snapshot quota of a volume.
-    pub fn quota(&self, volume: VolumeId) -> Option<Quota> {
-        self.quotas.get(&volume).copied()
-    }
-    /// Looks up a policy by name.
-    pub fn policy_named(&self, name: &str) -> Option<(PolicyId, &Policy)> {
-        self.policies.iter().find(|(_, p)| p.name == name).map(|(id, p)| (*id, p))
-    }
-    /// Looks up a snapshot policy by name.
-    ///
-    /// # Errors
-    ///
-    /// Fails if there is none.
-    pub fn find_policy(&self, name: &str) -> Result<PolicyId, AdminRefusal> {
-        let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Policy, name: name.to_owned() };
-        self.policy_named(name).map(|(id, _)| id).ok_or_else(not_found)
-    }
-    /// Returns the policies that are attached to a volume.
-    pub fn policies_of(&self, volume: VolumeId) -> impl Iterator<Item = PolicyId> + '_ {
-        let range = (volume, PolicyId(0))..=(volume, PolicyId(u64::MAX));
-        self.policy_bindings.range(range).map(|((_, p), _)| *p)
-    }
-    /// Returns the volumes that a policy is attached to, including those in the trash.
-    pub fn policy_volumes(&self, id: PolicyId) -> impl Iterator<Item = VolumeId> + '_ {
-        self.policy_bindings.keys().filter(move |(_, p)| *p == id).map(|(v, _)| *v)
-    }
+/// Returns all bindings of policies to volumes.
+pub fn policy_bindings(state: &MetaState) -> &BTreeMap<(VolumeId, PolicyId), PolicyBinding> {
+    &state.policy_bindings
+}
+
+/// Returns the snapshot quota of a volume.
+pub fn quota(state: &MetaState, volume: VolumeId) -> Option<Quota> {
+    state.quotas.get(&volume).copied()
+}
+
+/// Looks up a snapshot policy by name.
+///
+/// # Errors
+///
+/// Fails if there is none.
+pub fn find_policy(state: &MetaState, name: &str) -> Result<PolicyId, AdminRefusal> {
+    let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Policy, name: name.to_owned() };
+    state.policies.iter().find(|(_, policy)| policy.name == name).map(|(id, _)| *id).ok_or_else(not_found)
+}
+
+/// Returns the policies that are attached to a volume.
+pub fn policies_of(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = PolicyId> + '_ {
+    let range = (volume, PolicyId(0))..=(volume, PolicyId(u64::MAX));
+    state.policy_bindings.range(range).map(|((_, p), _)| *p)
+}
+
+/// Returns the volumes that a policy is attached to, including those in the trash.
+pub(super) fn policy_volumes(state: &MetaState, id: PolicyId) -> impl Iterator<Item = VolumeId> + '_ {
+    state.policy_bindings.keys().filter(move |(_, p)| *p == id).map(|(v, _)| *v)
 }
 
 /// Validates a policy definition. `max_snapshots` is the number of snapshots per volume that it would retain.

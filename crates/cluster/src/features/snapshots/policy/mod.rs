@@ -7,90 +7,28 @@
 //!
 //! The volumes of a rewind group, such as the disks of a guest, get their snapshots at one instant or not at all.
 
+pub(super) mod calls;
 pub mod commands;
 
 use crate::core::branches::rows::{Phase, PolicyId};
-use crate::core::calls::admin::AdminRequest;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::calls::lookup::find_volume;
 use crate::core::clock::is_in_future;
 use crate::core::commands::command::{Op, SnapshotItem};
 use crate::core::membership::rows::Fill;
 use crate::core::tables::changelog::Change;
-use crate::features::snapshots::policy::commands::{
-    RETAINED_MAX, SCHEDULES_MAX, check_policy, scheduled_snapshot_name,
-};
+use crate::features::rewind;
 use crate::features::snapshots::rows::{Policy, PolicyBinding};
-use crate::service::Service;
+use crate::registry::{Context, View};
 use crate::state::MetaState;
+use commands::{policies, policies_of, policy_bindings, policy_volumes, scheduled_snapshot_name};
 use errors::health_codes;
 use proto::checksum::xxh3;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, LogIndex, Span, Time, VolumeId};
-use schedule::{Retention, Schedule, jitter, max_retained};
+use schedule::jitter;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::BTreeMap;
-
-type Binding = (VolumeId, PolicyId);
-
-#[derive(Debug, Default)]
-pub(crate) struct PolicyScheduler {
-    seen: LogIndex,
-    next: Time,
-    /// The earliest time of the next check.
-    not_before: Time,
-    /// When each binding was last attempted, within the retry interval.
-    tried: BTreeMap<Binding, Time>,
-    /// The refusal of each binding's last run, for status output.
-    refused: BTreeMap<Binding, String>,
-}
-impl PolicyScheduler {
-    /// Records the result of a run.
-    pub(crate) fn decided(&mut self, key: Binding, refusal: Option<&AdminRefusal>) {
-        self.refused.remove(&key);
-        // `Changed` means that the slot has already run or the binding changed. The next check handles both.
-        if let Some(refusal) = refusal.filter(|r| !matches!(r, AdminRefusal::Changed { .. })) {
-            self.refused.insert(key, refusal.failure().summary());
-        }
-    }
-    pub(crate) fn next_wake(&self) -> Time {
-        self.next
-    }
-}
-
-/// Returns by how many milliseconds the volume's runs follow their slots. All volumes of a group have the same delay.
-fn delay_ms(state: &MetaState, policy: &Policy, volume: VolumeId) -> u64 {
-    if policy.jitter_ms == 0 {
-        return 0;
-    }
-    let seed = state.rewind_group(volume).map_or(volume.0, |(.., name)| xxh3(0, name.as_bytes()));
-    jitter(seed, policy.jitter_ms)
-}
-
-/// Returns `Ok` with the slot to run now, or `Err` with the time of the next run, if any (Unix ms).
-fn due(policy: &Policy, binding: &PolicyBinding, delay: u64, wall_ms: u64) -> Result<u64, Option<u64>> {
-    let now = wall_ms.saturating_sub(delay);
-    let last = policy.schedules.iter().filter_map(|s| s.last_until(now)).max();
-    if let Some(slot) = last.filter(|slot| binding.may_run(*slot, wall_ms)) {
-        return Ok(slot);
-    }
-    let after = now.max(binding.last_slot_ms);
-    Err(policy.schedules.iter().filter_map(|s| s.next_after(after)).min().map(|next| next + delay))
-}
-
-/// Returns the names of the policies that are attached to a volume.
-pub(crate) fn policy_names(state: &MetaState, volume: VolumeId) -> Vec<String> {
-    state.policies_of(volume).filter_map(|p| state.policies().get(&p)).map(|p| p.name.clone()).collect()
-}
-
-/// Returns the policy's name, or its ID if it has been deleted.
-pub(crate) fn policy_label(state: &MetaState, id: PolicyId) -> String {
-    state
-        .policies()
-        .get(&id)
-        .map_or_else(|| format!("{} {id}", ObjectKind::Policy.as_str()), |p| p.name.clone())
-}
 
 /// The longest time between checks, so that changes of the wall clock are noticed.
 const RECHECK_INTERVAL: Span = Span::secs(60);
@@ -114,48 +52,76 @@ const LATE_MS: u64 = 10 * 60_000;
 /// A check examines every binding, so the next one waits a millisecond for each this many bindings.
 const BINDINGS_PER_MS: usize = 50;
 
-impl Service {
-    pub(crate) fn maintain_policies(&mut self, state: &MetaState) {
-        let seen = std::mem::replace(&mut self.runs.seen, state.applied());
+type Binding = (VolumeId, PolicyId);
+
+#[derive(Debug, Default)]
+pub(super) struct PolicyScheduler {
+    seen: LogIndex,
+    next: Time,
+    /// The earliest time of the next check.
+    not_before: Time,
+    /// When each binding was last attempted, within the retry interval.
+    tried: BTreeMap<Binding, Time>,
+    /// The refusal of each binding's last run, for status output.
+    refused: BTreeMap<Binding, String>,
+}
+
+impl PolicyScheduler {
+    /// Records the result of a run.
+    pub(super) fn decided(&mut self, key: Binding, refusal: Option<&AdminRefusal>) {
+        self.refused.remove(&key);
+        // `Changed` means that the slot has already run or the binding changed. The next check handles both.
+        if let Some(refusal) = refusal.filter(|r| !matches!(r, AdminRefusal::Changed { .. })) {
+            self.refused.insert(key, refusal.failure().summary());
+        }
+    }
+
+    pub(super) fn next_wake(&self) -> Time {
+        self.next
+    }
+
+    /// Starts the runs that are due, and sets the time of the next check.
+    pub(super) fn maintain(&mut self, cx: &mut Context) {
+        let state = cx.state;
+        let seen = std::mem::replace(&mut self.seen, state.applied());
         let changed = seen != state.applied()
             && state.changes_after(seen).is_none_or(|mut t| t.any(|t| matches!(t, Change::Policies)));
-        if !changed && self.now < self.runs.next {
+        if !changed && cx.core.now < self.next {
             return;
         }
-        let now = self.now;
-        if now < self.runs.not_before {
-            self.runs.next = self.runs.not_before;
+        let now = cx.core.now;
+        if now < self.not_before {
+            self.next = self.not_before;
             return;
         }
-        self.runs.not_before = now + Span::millis((state.policy_bindings().len() / BINDINGS_PER_MS) as u64);
-        if !self.clock_is_trusted(state) {
-            self.runs.next = now + CLOCK_INTERVAL;
+        self.not_before = now + Span::millis((policy_bindings(state).len() / BINDINGS_PER_MS) as u64);
+        if !cx.core.clock_is_trusted(state) {
+            self.next = now + CLOCK_INTERVAL;
             return;
         }
-        self.runs.next =
-            if state.policy_bindings().is_empty() { Time::NEVER } else { now + RECHECK_INTERVAL };
-        self.runs.tried.retain(|_, at| now < *at + RETRY_INTERVAL);
+        self.next = if policy_bindings(state).is_empty() { Time::NEVER } else { now + RECHECK_INTERVAL };
+        self.tried.retain(|_, at| now < *at + RETRY_INTERVAL);
         let mut groups = BTreeMap::<_, Vec<VolumeId>>::new();
-        for (key, binding) in state.policy_bindings() {
-            let policy = &state.policies()[&key.1];
+        for (key, binding) in policy_bindings(state) {
+            let policy = &policies(state)[&key.1];
             if !state.volumes().contains_key(&key.0) || state.hold(key.0).is_some() {
                 continue;
             }
-            match due(policy, binding, delay_ms(state, policy, key.0), self.wall_ms) {
-                Ok(slot_ms) => {
-                    let group = state.rewind_group(key.0).ok_or(key.0);
+            match due(policy, binding, delay_ms(state, policy, key.0), cx.core.wall_ms) {
+                Due::Now { slot_ms } => {
+                    let group = rewind::rewind_group(state, key.0).ok_or(key.0);
                     groups.entry((group, key.1, slot_ms)).or_default().push(key.0);
                 }
-                Err(Some(next)) => {
-                    let wait = Span::millis(next.saturating_sub(self.wall_ms)).min(RECHECK_INTERVAL);
-                    self.runs.next = self.runs.next.min(now + wait);
+                Due::At { wall_ms } => {
+                    let wait = Span::millis(wall_ms.saturating_sub(cx.core.wall_ms)).min(RECHECK_INTERVAL);
+                    self.next = self.next.min(now + wait);
                 }
-                Err(None) => {}
+                Due::Never => {}
             }
         }
         for ((_, policy, slot_ms), volumes) in groups {
-            if let Some(wait) = self.run(state, policy, &volumes, slot_ms) {
-                self.runs.next = self.runs.next.min(now + wait);
+            if let Some(wait) = self.run(cx, policy, &volumes, slot_ms) {
+                self.next = self.next.min(now + wait);
             }
         }
     }
@@ -163,123 +129,80 @@ impl Service {
     /// Attempts the run of one group. If the run must wait briefly, returns the time until the next check.
     fn run(
         &mut self,
-        state: &MetaState,
+        cx: &mut Context,
         policy: PolicyId,
         volumes: &[VolumeId],
         slot_ms: u64,
     ) -> Option<Span> {
+        let state = cx.state;
         let bindings = || volumes.iter().map(|volume| (*volume, policy));
         // Runs and rewind points are both due at the start of a minute, so a retry would collide again.
-        if volumes.iter().any(|volume| self.is_recording(state, state.volumes()[volume].branch)) {
+        if volumes.iter().any(|volume| cx.core.is_recording(state, state.volumes()[volume].branch)) {
             return Some(Span::millis(200));
         }
-        if bindings().any(|key| self.runs.tried.contains_key(&key)) {
+        if bindings().any(|key| self.tried.contains_key(&key)) {
             return None;
         }
         let items = volumes.iter().map(|volume| run_item(state, *volume, policy, slot_ms));
         let items = match items.collect::<Result<Vec<_>, _>>() {
             Ok(items) => items,
             Err(reason) => {
-                self.runs.refused.extend(bindings().map(|key| (key, reason.clone())));
-                self.runs.tried.extend(bindings().map(|key| (key, self.now)));
+                self.refused.extend(bindings().map(|key| (key, reason.clone())));
+                self.tried.extend(bindings().map(|key| (key, cx.core.now)));
                 return None;
             }
         };
         if items.len() > 1
-            && let Some(refusal) = self.seal_obstacle(state, &items)
+            && let Some(refusal) = cx.core.seal_obstacle(state, &items, false)
         {
-            self.runs.refused.extend(bindings().map(|key| (key, refusal.failure().summary())));
+            self.refused.extend(bindings().map(|key| (key, refusal.failure().summary())));
             return Some(GROUP_INTERVAL);
         }
         // Asking orders the freeze, so every volume must be asked.
         let mut must_wait = false;
         for volume in volumes {
-            must_wait |= self.awaits_freeze(state, *volume);
+            must_wait |= cx.core.awaits_freeze(state, *volume);
         }
         if must_wait {
             return Some(FREEZE_INTERVAL);
         }
         for key in bindings() {
-            self.runs.refused.remove(&key);
-            self.runs.tried.insert(key, self.now);
+            self.refused.remove(&key);
+            self.tried.insert(key, cx.core.now);
         }
         let op = Op::PolicyRun { policy, items: items.clone(), slot_ms };
-        if self.propose_internal(ProposalKey::PolicyRun(volumes[0], policy), op) {
+        if cx.core.propose_internal(ProposalKey::PolicyRun(volumes[0], policy), op) {
             for item in items {
-                self.use_freeze(state, item.volume, item.id);
+                cx.core.use_freeze(state, item.volume, item.id);
             }
         }
         None
     }
 
-    /// Translates a policy or quota request into a command.
-    pub(crate) fn policy_command(
-        &self,
-        state: &MetaState,
-        request: AdminRequest,
-    ) -> Result<Op, AdminRefusal> {
-        Ok(match request {
-            AdminRequest::PolicyCreate { name, schedules, jitter_ms, retention } => {
-                let bad = |reason: String| AdminRefusal::BadPolicy { name: name.clone(), reason };
-                // Counting the snapshots of an unbounded list would stall the leader.
-                if schedules.len() > SCHEDULES_MAX || schedules.iter().any(|text| text.len() > 1000) {
-                    return Err(bad(format!(
-                        "a policy needs 1 to {SCHEDULES_MAX} schedules, each of at most 1,000 bytes"
-                    )));
-                }
-                let parsed = schedules.iter().map(|s| Schedule::parse(s).map_err(|e| bad(e.to_string())));
-                let schedules = parsed.collect::<Result<Vec<_>, _>>()?;
-                let max_snapshots = retained_before_next(&schedules, &retention, self.wall_ms);
-                check_policy(&name, &schedules, &retention, max_snapshots)?;
-                Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots }
-            }
-            AdminRequest::PolicyDelete { name } => Op::PolicyDelete { policy: state.find_policy(&name)? },
-            AdminRequest::PolicyAttach { name, volume } => {
-                Op::PolicyAttach { policy: state.find_policy(&name)?, volume: find_volume(state, &volume)? }
-            }
-            AdminRequest::PolicyDetach { name, volume } => {
-                Op::PolicyDetach { policy: state.find_policy(&name)?, volume: find_volume(state, &volume)? }
-            }
-            AdminRequest::VolumeQuota { name, quota } => {
-                Op::QuotaSet { volume: find_volume(state, &name)?, quota }
-            }
-            _ => unreachable!("the caller matched the variant"),
-        })
-    }
-
-    /// Lists all policies, or only the named one.
-    pub(crate) fn policy_views(
-        &self,
-        state: &MetaState,
-        name: Option<&str>,
-    ) -> Result<Vec<v1::Policy>, AdminRefusal> {
-        let only = name.map(|n| state.find_policy(n)).transpose()?;
-        let chosen = state.policies().iter().filter(|(id, _)| only.is_none_or(|o| o == **id));
-        Ok(chosen.map(|(id, p)| self.policy_view(state, *id, p)).collect())
-    }
-
     /// Describes why a run that is due has not happened.
-    fn late_reason(&self, state: &MetaState, key: Binding) -> String {
-        if !self.clock_is_trusted(state) {
+    fn late_reason(&self, view: &View, key: Binding) -> String {
+        let state = view.state;
+        if !view.core.clock_is_trusted(state) {
             return "the metad leader's clock differs from the nodes' clocks".into();
         }
-        let refused = || self.runs.refused.get(&key).cloned();
+        let refused = || self.refused.get(&key).cloned();
         let usual = || "the session did not flush in time; retrying every minute".into();
         obstacle(state, state.volumes()[&key.0].branch).or_else(refused).unwrap_or_else(usual)
     }
 
     /// Adds a health warning for each run that is long overdue.
-    pub(crate) fn run_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+    pub(super) fn run_checks(&self, view: &View, checks: &mut Vec<HealthCheck>) {
+        let state = view.state;
         // The volumes of a policy mostly have the same last slot, and evaluating a schedule is slow.
         let mut next_slots = BTreeMap::new();
-        for (key, binding) in state.policy_bindings() {
-            let policy = &state.policies()[&key.1];
+        for (key, binding) in policy_bindings(state) {
+            let policy = &policies(state)[&key.1];
             // The delay is measured from the first missed slot.
             let missed = *next_slots.entry((key.1, binding.last_slot_ms)).or_insert_with(|| {
                 policy.schedules.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min()
             });
             let due_ms = missed.unwrap_or(u64::MAX).saturating_add(delay_ms(state, policy, key.0));
-            if self.wall_ms < due_ms.saturating_add(LATE_MS) {
+            if view.core.wall_ms < due_ms.saturating_add(LATE_MS) {
                 continue;
             }
             let Some(volume) = state.volumes().get(&key.0).filter(|_| state.hold(key.0).is_none()) else {
@@ -290,40 +213,23 @@ impl Service {
                 code: health_codes::POLICY_LATE.into(),
                 text: format!("Policy {} is overdue on volume {}", policy.name, volume.name),
                 since_ms: Some(due_ms),
-                action: self.late_reason(state, *key),
+                action: self.late_reason(view, *key),
             });
         }
     }
 
-    /// Adds a health warning if scheduled snapshots are dated in the future, because retention ignores those.
-    pub(crate) fn future_snapshot_check(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        let wall_ms = self.stamp_ms();
-        let latest_first = state.index().scheduled.iter().rev();
-        let mut future = latest_first
-            .take_while(|(slot_ms, ..)| is_in_future(*slot_ms, wall_ms))
-            .filter(|(_, branch, _)| state.volumes().contains_key(&state.branches()[branch].volume));
-        let Some((_, branch, generation)) = future.next() else { return };
-        let count = counted(1 + future.count(), "scheduled snapshot");
-        let example = state.snapshot_name(*branch, *generation);
-        checks.push(HealthCheck {
-health: Health::Warn.into(),
-code: health_codes::SNAPSHOT_IN_FUTURE.into(),
-text: format!("{count} dated in the future, such as {example}"),
-since_ms: None,
-action: "correct the clocks if they are behind; otherwise delete these snapshots, because they do not expire".into(),
-});
-    }
-
-    fn policy_view(&self, state: &MetaState, id: PolicyId, p: &Policy) -> v1::Policy {
+    /// Describes a policy with its volumes in all projects.
+    pub(super) fn policy_view(&self, view: &View, id: PolicyId, p: &Policy) -> v1::Policy {
+        let state = view.state;
         let of = |volume: VolumeId| {
-            let binding = &state.policy_bindings()[&(volume, id)];
+            let binding = &policy_bindings(state)[&(volume, id)];
             let name = state.volumes().get(&volume)?.name.clone();
             let delay = delay_ms(state, p, volume);
-            let (next_run_ms, waits) = match due(p, binding, delay, self.wall_ms) {
-                Ok(slot) => (slot + delay, Some(self.late_reason(state, (volume, id)))),
-                Err(next) => (next.unwrap_or(0), None),
+            let (next_run_ms, waits) = match due(p, binding, delay, view.core.wall_ms) {
+                Due::Now { slot_ms } => (slot_ms + delay, Some(self.late_reason(view, (volume, id)))),
+                Due::At { wall_ms } => (wall_ms, None),
+                Due::Never => (0, None),
             };
-
             let late = waits.is_some();
             let late_reason = waits.unwrap_or_default();
             Some(v1::PolicyVolume { name, last_run_ms: binding.last_run_ms, next_run_ms, late, late_reason })
@@ -335,9 +241,73 @@ action: "correct the clocks if they are behind; otherwise delete these snapshots
             retention: Some(p.retention.into()),
             max_snapshots: p.max_snapshots,
             created_ms: p.created_ms,
-            volumes: state.policy_volumes(id).filter_map(of).collect(),
+            volumes: policy_volumes(state, id).filter_map(of).collect(),
         }
     }
+}
+
+/// Adds a health warning if scheduled snapshots are dated in the future, because retention ignores those.
+pub(super) fn future_snapshot_check(view: &View, checks: &mut Vec<HealthCheck>) {
+    let state = view.state;
+    let wall_ms = view.core.stamp_ms();
+    let latest_first = state.index().scheduled.iter().rev();
+    let mut future = latest_first
+        .take_while(|(slot_ms, ..)| is_in_future(*slot_ms, wall_ms))
+        .filter(|(_, branch, _)| state.volumes().contains_key(&state.branches()[branch].volume));
+    let Some((_, branch, generation)) = future.next() else { return };
+    let count = counted(1 + future.count(), "scheduled snapshot");
+    let example = state.snapshot_name(*branch, *generation);
+    checks.push(HealthCheck {
+        health: Health::Warn.into(),
+        code: health_codes::SNAPSHOT_IN_FUTURE.into(),
+        text: format!("{count} dated in the future, such as {example}"),
+        since_ms: None,
+        action: "correct the clocks if they are behind; otherwise delete these snapshots, \
+                 because they do not expire"
+            .into(),
+    });
+}
+
+/// Returns by how many milliseconds the volume's runs follow their slots. All volumes of a group have the same delay.
+fn delay_ms(state: &MetaState, policy: &Policy, volume: VolumeId) -> u64 {
+    if policy.jitter_ms == 0 {
+        return 0;
+    }
+    let seed = rewind::rewind_group(state, volume).map_or(volume.0, |(.., name)| xxh3(0, name.as_bytes()));
+    jitter(seed, policy.jitter_ms)
+}
+
+/// When a policy next runs on a volume. The times are in Unix milliseconds.
+enum Due {
+    Now { slot_ms: u64 },
+    At { wall_ms: u64 },
+    Never,
+}
+
+/// Returns when the binding is due, if its runs follow their slots by `delay` milliseconds.
+fn due(policy: &Policy, binding: &PolicyBinding, delay: u64, wall_ms: u64) -> Due {
+    let now = wall_ms.saturating_sub(delay);
+    let last = policy.schedules.iter().filter_map(|s| s.last_until(now)).max();
+    if let Some(slot_ms) = last.filter(|slot| binding.may_run(*slot, wall_ms)) {
+        return Due::Now { slot_ms };
+    }
+    let after = now.max(binding.last_slot_ms);
+    match policy.schedules.iter().filter_map(|s| s.next_after(after)).min() {
+        Some(next) => Due::At { wall_ms: next + delay },
+        None => Due::Never,
+    }
+}
+
+/// Returns the names of the policies that are attached to a volume.
+pub(crate) fn policy_names(state: &MetaState, volume: VolumeId) -> Vec<String> {
+    policies_of(state, volume).filter_map(|p| policies(state).get(&p)).map(|p| p.name.clone()).collect()
+}
+
+/// Returns the policy's name, or its ID if it has been deleted.
+pub(super) fn policy_label(state: &MetaState, id: PolicyId) -> String {
+    policies(state)
+        .get(&id)
+        .map_or_else(|| format!("{} {id}", ObjectKind::Policy.as_str()), |p| p.name.clone())
 }
 
 /// Returns the snapshot that a run takes of a volume, or the reason why it cannot take one.
@@ -351,7 +321,7 @@ fn run_item(
     if let Some(reason) = obstacle(state, row.branch) {
         return Err(format!("{}: {reason}", row.name));
     }
-    let base = scheduled_snapshot_name(&state.policies()[&policy].name, slot_ms);
+    let base = scheduled_snapshot_name(&policies(state)[&policy].name, slot_ms);
     // Another snapshot may already have this name, so try numeric suffixes too.
     let mut names = std::iter::once(base.clone()).chain((2..10).map(|n| format!("{base}.{n}")));
     let free = names.find(|name| state.snapshot_named(volume, name).is_none());
@@ -375,17 +345,6 @@ pub(crate) fn obstacle(state: &MetaState, branch: BranchId) -> Option<String> {
         let mut drives = state.drives_of(branch).into_iter().map(|(d, _)| d);
         drives.find(full).map(|d| format!("drive {d} is full"))
     }
-}
-
-/// Returns how many snapshots per volume a policy retains in the steady state, excluding the one just taken.
-fn retained_before_next(schedules: &[Schedule], r: &Retention, wall_ms: u64) -> u64 {
-    let requested = [r.last, r.hourly, r.daily, r.weekly, r.monthly, r.yearly];
-    let requested: u64 = requested.into_iter().map(u64::from).sum();
-    if requested > RETAINED_MAX {
-        // The policy will be refused for exceeding the limit, so an exact count is unnecessary.
-        return requested;
-    }
-    max_retained(schedules, r, wall_ms).map_or(0, |max| max.saturating_sub(1))
 }
 
 /// Derives a globally unique snapshot ID without an RNG. The cluster ID is random, and the other inputs are

@@ -1,11 +1,13 @@
 //! Freezing a host's file systems for snapshots. The tests play the host.
 
-use crate::testing::fleet::{Fleet, clone_request, snapshot_request};
-use crate::{AdminRequest, AdminResponse, Token};
-use prost::Message;
+use crate::testing::fleet::Fleet;
+use crate::testing::message_of;
+use crate::testing::requests::{attach_policy_request, clone_request, policy_request, snapshot_request};
+use crate::{Request, Token};
 use proto::Span;
+use schema::rpc;
+use schema::v1::AwaitFreezeRequest;
 use schema::v1::FreezeState::{self, Failed, Freezing, Frozen, Thawed, Unspecified};
-use schema::v1::{AwaitFreezeRequest, FreezeOrder};
 
 const MOMENT: Span = Span::millis(300);
 
@@ -13,17 +15,14 @@ const MOMENT: Span = Span::millis(300);
 fn report(fleet: &mut Fleet, round: u64, state: FreezeState) -> u64 {
     let request =
         AwaitFreezeRequest { name: "v".into(), volume_id: 0, mapping: 7, round, state: state.into() };
-    match fleet.admin(AdminRequest::AwaitFreeze(request)) {
-        Ok(AdminResponse::Encoded(order)) => FreezeOrder::decode(order.as_slice()).expect("an order").round,
-        other => panic!("{other:?}"),
-    }
+    fleet.call(rpc::AwaitFreeze, request).expect("the volume exists").round
 }
 
 /// Submits a request for a mounted volume, and returns the round that the leader orders.
-fn begin(request: AdminRequest) -> (Fleet, Token, u64) {
+fn begin(request: Request) -> (Fleet, Token, u64) {
     let (mut fleet, _) = Fleet::with_guest(3, 40);
     assert_eq!(report(&mut fleet, 0, Unspecified), 0);
-    let token = fleet.submit(900, request);
+    let token = fleet.begin(900, request);
     fleet.run(MOMENT);
     assert!(fleet.state.snapshots().is_empty(), "the snapshot waits for the freeze");
     let round = report(&mut fleet, 0, Unspecified);
@@ -46,14 +45,14 @@ fn only_a_freeze_that_outlasts_the_seal_marks_the_snapshot() {
         (&[Freezing, Frozen, Freezing, Frozen], &[Thawed], false),
     ];
     for (before, after, is_quiesced) in cases {
-        let (mut fleet, token, round) = begin(snapshot_request("v", "a", 5));
+        let (mut fleet, token, round) = begin(snapshot_request("v", "a"));
         for reports in [before, after] {
             for state in reports {
                 report(&mut fleet, round, *state);
             }
             fleet.run(MOMENT);
         }
-        let Ok(AdminResponse::Snapshots(taken)) = fleet.response(token, 10) else { panic!("no snapshot") };
+        let taken = message_of(rpc::CreateSnapshots, fleet.response(token, 10)).snapshots;
         assert_eq!(taken[0].marks().quiesced, is_quiesced, "{before:?}, {after:?}");
         assert_eq!(report(&mut fleet, 0, Unspecified), 0);
     }
@@ -63,7 +62,7 @@ fn only_a_freeze_that_outlasts_the_seal_marks_the_snapshot() {
 fn an_aborted_seal_or_a_new_leader_withdraws_the_order() {
     let events: [fn(&mut Fleet); 2] = [|fleet| fleet.run(Span::secs(6)), Fleet::change_leader];
     for event in events {
-        let (mut fleet, _, round) = begin(clone_request(None, "copy", 5));
+        let (mut fleet, _, round) = begin(clone_request(None, "copy"));
         fleet.seals_stalled = true;
         report(&mut fleet, round, Frozen);
         fleet.run(MOMENT);
@@ -77,13 +76,11 @@ fn an_aborted_seal_or_a_new_leader_withdraws_the_order() {
 fn a_policy_freezes_but_a_dry_run_does_not() {
     let (mut fleet, _) = Fleet::with_guest(3, 40);
     report(&mut fleet, 0, Unspecified);
-    fleet.dry_run(1, snapshot_request("v", "a", 5)).unwrap();
+    fleet.dry_run(1, snapshot_request("v", "a")).unwrap();
     assert_eq!(report(&mut fleet, 0, Unspecified), 0);
 
-    let schedules = vec!["hourly".into()];
-    let retention = schedule::Retention { last: 2, ..Default::default() };
-    fleet.admin(AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention }).unwrap();
-    fleet.admin(AdminRequest::PolicyAttach { name: "p".into(), volume: "v".into() }).unwrap();
+    fleet.admin(policy_request("p", "hourly", 0, 2)).unwrap();
+    fleet.admin(attach_policy_request("p", "v")).unwrap();
     let mut orders = (0..3700).map(|_| {
         fleet.run(Span::secs(1));
         report(&mut fleet, 0, Unspecified)

@@ -1,5 +1,6 @@
 //! Tests of snapshots.
 
+mod calls;
 mod commands;
 mod freeze;
 mod policies;

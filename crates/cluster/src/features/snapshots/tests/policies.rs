@@ -5,15 +5,18 @@
 
 use crate::core::branches::rows::PolicyId;
 use crate::core::commands::command::SnapshotItem;
+use crate::features::snapshots;
 use crate::features::snapshots::rows::Quota;
 use crate::testing::fleet::Fleet;
+use crate::testing::requests::{attach_policy_request, policy_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminRequest, AdminResponse, Op, Response};
+use crate::{AdminRefusal, AdminResponse, Op, Response};
 use errors::ErrorCode;
 use proptest::prelude::*;
 use proto::{BranchId, Generation, Span, VolumeId};
 use schedule::{Retention, Schedule};
 use schema::refusal::ObjectKind;
+use schema::{rpc, v1};
 use std::collections::BTreeSet;
 
 const SIZE: u64 = 20 * MIB;
@@ -160,7 +163,7 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     world.admin(trash_op(volume)).expect("the volume is in the trash");
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("no volume uses it");
     world.admin(Op::VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
-    assert!(world.state.policy_bindings().is_empty());
+    assert!(snapshots::policy_bindings(&world.state).is_empty());
     world.state.check();
 }
 
@@ -198,7 +201,7 @@ fn a_slot_runs_again_after_its_seal_is_aborted() {
     let busy = run_slot(&world, volume, slot + DAY);
     assert_eq!(world.admin(busy), err_seal_busy("v"));
     assert_eq!(
-        world.state.policy_bindings()[&(volume, POLICY)].last_slot_ms,
+        snapshots::policy_bindings(&world.state)[&(volume, POLICY)].last_slot_ms,
         slot,
         "a refused run does not advance the slot"
     );
@@ -243,19 +246,15 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     world.admin(quota(volume, 20, false)).expect("the quota is raised");
     world.admin(attach(volume)).expect("the policy fits the quota");
     world.admin(delete_op(volume)).expect("deleted");
-    assert!(world.state.policy_bindings().is_empty() && world.state.quota(volume).is_none());
+    assert!(
+        snapshots::policy_bindings(&world.state).is_empty()
+            && snapshots::quota(&world.state, volume).is_none()
+    );
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used any more");
 }
 
 // The following tests go through the leader service.
 
-fn create_request(schedules: &[&str], jitter_ms: u64, retention: Retention) -> AdminRequest {
-    let schedules = schedules.iter().map(|s| (*s).to_owned()).collect();
-    AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms, retention }
-}
-fn attach_request(volume: &str) -> AdminRequest {
-    AdminRequest::PolicyAttach { name: "p".into(), volume: volume.into() }
-}
 /// Returns the slots of the named volume's policy snapshots.
 fn policy_slots(fleet: &Fleet, name: &str) -> Vec<u64> {
     let (volume, _) = fleet.state.volume_named(name).expect("the object exists");
@@ -265,10 +264,10 @@ fn policy_slots(fleet: &Fleet, name: &str) -> Vec<u64> {
 #[test]
 fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
-    let bad = fleet.admin(create_request(&["sometimes"], 0, keep_last(3))).unwrap_err();
+    let bad = fleet.admin(policy_request("p", "sometimes", 0, 3)).unwrap_err();
     assert_eq!(bad.code(), ErrorCode::INVALID_POLICY);
-    fleet.admin(create_request(&["*/5 * * * *"], 0, keep_last(3))).expect("creation succeeds");
-    fleet.admin(attach_request("v")).expect("attached");
+    fleet.admin(policy_request("p", "*/5 * * * *", 0, 3)).expect("creation succeeds");
+    fleet.admin(attach_policy_request("p", "v")).expect("attached");
     fleet.run(Span::secs(16 * 60));
     let slots = policy_slots(&fleet, "v");
     assert_eq!(slots.len(), 3);
@@ -282,10 +281,7 @@ fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
     assert_eq!(after.len(), 3);
     assert_eq!(after[1], slots[2], "one run covers all missed slots");
     assert!(after[2] - after[1] >= 1_500_000);
-    let Ok(AdminResponse::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: Some("p".into()) })
-    else {
-        panic!("no policy")
-    };
+    let shown = fleet.call(rpc::ListPolicies, v1::ListPoliciesRequest { name: "p".into() }).unwrap().policies;
     let line = &shown[0].volumes[0];
     assert_eq!((line.name.as_str(), line.last_run_ms, line.late), ("v", Some(after[2]), false));
     assert_eq!(line.next_run_ms, after[2] + 300_000);
@@ -297,9 +293,9 @@ fn jitter_spreads_the_volumes_and_a_failed_run_is_retried() {
     let mut fleet = Fleet::new(3);
     let branch = fleet.ready("a", 20);
     fleet.ready("b", 20);
-    fleet.admin(create_request(&["*/10 * * * *"], 240_000, keep_last(2))).expect("creation succeeds");
-    fleet.admin(attach_request("a")).expect("attached");
-    fleet.admin(attach_request("b")).expect("attached");
+    fleet.admin(policy_request("p", "*/10 * * * *", 240_000, 2)).expect("creation succeeds");
+    fleet.admin(attach_policy_request("p", "a")).expect("attached");
+    fleet.admin(attach_policy_request("p", "b")).expect("attached");
     fleet.guest(1, branch);
     fleet.seals_stalled = true;
     fleet.run(Span::secs(20 * 60));

@@ -16,9 +16,11 @@ use crate::core::branches::seal::commands::{SNAPSHOTS_MAX, SnapshotOwner};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::command::{Plan, SnapshotItem};
 use crate::core::commands::dispatch::Decision;
-use crate::core::commands::validate::{check_copies, check_name, check_size};
+use crate::core::commands::validate::{check_copies, check_name, check_size, check_volume_name};
 use crate::core::jobs::rows::JobState;
 use crate::core::tables::Key;
+use crate::features::volumes::commands::add_volume;
+use crate::features::{keys, snapshots};
 use crate::state::MetaState;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
@@ -28,201 +30,198 @@ use std::collections::BTreeMap;
 type Point = (BranchId, Generation);
 
 /// Returns the name of a hidden snapshot. It is not a valid user name, so it cannot collide with one.
-pub fn hidden_name(id: u128) -> String {
+pub(super) fn hidden_name(id: u128) -> String {
     format!("~{id:032x}")
 }
 
-impl MetaState {
-    pub(crate) fn apply_fork_point(
-        &mut self,
-        at: u64,
-        volume: VolumeId,
-        (branch, expected): Point,
-        id: u128,
-        name: Option<&String>,
-    ) -> Decision {
-        if let Some(name) = name {
-            check_name(name)?;
-            self.check_quota(volume)?;
-        }
-        let item =
-            SnapshotItem { volume, branch, name: name.cloned().unwrap_or_else(|| hidden_name(id)), id };
-        self.check_item(&item)?;
-        if self.branches[&branch].generation != expected {
-            return Err(AdminRefusal::Changed { name: self.volumes[&volume].name.clone() });
-        }
-        let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Operator };
-        self.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
+pub(crate) fn apply_fork_point(
+    state: &mut MetaState,
+    at: u64,
+    volume: VolumeId,
+    (branch, expected): Point,
+    id: u128,
+    name: Option<&String>,
+) -> Decision {
+    if let Some(name) = name {
+        check_name(name)?;
+        snapshots::check_quota(state, volume)?;
     }
+    let item = SnapshotItem { volume, branch, name: name.cloned().unwrap_or_else(|| hidden_name(id)), id };
+    state.check_item(&item)?;
+    if state.branches[&branch].generation != expected {
+        return Err(AdminRefusal::Changed { name: state.volumes[&volume].name.clone() });
+    }
+    let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Operator };
+    state.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
+}
 
-    /// Returns the snapshot at `point` if it can be cloned. Hidden snapshots qualify.
-    fn sealed_point(&self, point: Point) -> Result<&Snapshot, AdminRefusal> {
-        let full = || self.snapshot_name(point.0, point.1);
-        let row = self.snapshots.get(&point).filter(|s| self.volumes.contains_key(&s.volume));
-        let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
-        if row.state == SnapshotState::Sealing {
-            return Err(AdminRefusal::NotSealed { name: full() });
-        }
-        self.check_not_frozen(point.0)?;
-        Ok(row)
+/// Returns the snapshot at `point` if it can be cloned. Hidden snapshots qualify.
+fn sealed_point(state: &MetaState, point: Point) -> Result<&Snapshot, AdminRefusal> {
+    let full = || state.snapshot_name(point.0, point.1);
+    let row = state.snapshots.get(&point).filter(|s| state.volumes.contains_key(&s.volume));
+    let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
+    if row.state == SnapshotState::Sealing {
+        return Err(AdminRefusal::NotSealed { name: full() });
     }
+    state.check_not_frozen(point.0)?;
+    Ok(row)
+}
 
-    pub(crate) fn apply_clone_create(
-        &mut self,
-        at: u64,
-        point: Point,
-        name: &str,
-        size: u64,
-        class: Class,
-        plan: &Plan,
-    ) -> Decision {
-        self.check_volume_name(name)?;
-        check_size(size)?;
-        check_copies(class.copies, class.min_in_sync)?;
-        if self.index.volume_names.contains_key(name) {
-            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.to_owned() });
-        }
-        let source = self.sealed_point(point)?;
-        let level = Level { branch: point.0, generation: point.1, size: source.size };
-        let hidden = source.is_fork_point();
-        let volume = source.volume;
-        let from =
-            if hidden { self.volumes[&volume].name.clone() } else { self.snapshot_name(point.0, point.1) };
-        if size < level.size {
-            return Err(AdminRefusal::CloneSmaller { name: from, size: level.size, to: size });
-        }
-        let geometry = Geometry { size, chunk_shift: self.branches[&point.0].geometry.chunk_shift };
-        self.check_plan(plan, geometry.chunks(), class.copies)?;
-        let placement = self.placement(volume);
-        let (volume, branch) = self.add_volume(at, name, geometry, class, Some(level), plan);
-        self.set_initial_placement(volume, placement);
-        if hidden {
-            // The parent link now retains the generation, so the retention lists do not change.
-            self.remove_snapshot(point.0, point.1);
-        }
-        self.log_event(at, EventKind::VolumeCloned { name: name.to_owned(), from });
-        self.assign_creator(at, branch, plan);
-        Ok(AdminResponse::VolumeCreated { volume })
+pub(crate) fn apply_clone_create(
+    state: &mut MetaState,
+    at: u64,
+    point: Point,
+    name: &str,
+    size: u64,
+    class: Class,
+    plan: &Plan,
+) -> Decision {
+    check_volume_name(name)?;
+    check_size(size)?;
+    check_copies(class.copies, class.min_in_sync)?;
+    if state.index.volume_names.contains_key(name) {
+        return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.to_owned() });
     }
+    let source = sealed_point(state, point)?;
+    let level = Level { branch: point.0, generation: point.1, size: source.size };
+    let hidden = source.is_fork_point();
+    let volume = source.volume;
+    let from =
+        if hidden { state.volumes[&volume].name.clone() } else { state.snapshot_name(point.0, point.1) };
+    if size < level.size {
+        return Err(AdminRefusal::CloneSmaller { name: from, size: level.size, to: size });
+    }
+    let geometry = Geometry { size, chunk_shift: state.branches[&point.0].geometry.chunk_shift };
+    state.check_plan(plan, geometry.chunks(), class.copies)?;
+    let placement = state.placement(volume);
+    let (volume, branch) = add_volume(state, at, name, geometry, class, Some(level), plan);
+    state.set_initial_placement(volume, placement);
+    if hidden {
+        // The parent link now retains the generation, so the retention lists do not change.
+        state.remove_snapshot(point.0, point.1);
+    }
+    state.log_event(at, EventKind::VolumeCloned { name: name.to_owned(), from });
+    state.assign_creator(at, branch, plan);
+    Ok(AdminResponse::VolumeCreated { volume })
+}
 
-    /// Removes a hidden snapshot that no clone was created from.
-    pub(crate) fn apply_fork_point_drop(&mut self, branch: BranchId, generation: Generation) -> bool {
-        let row = self.snapshots.get(&(branch, generation));
-        if !row.is_some_and(|s| s.is_fork_point() && s.state == SnapshotState::Sealed) {
-            return false;
-        }
-        self.remove_snapshot(branch, generation);
-        self.queue_retention_lists(branch);
-        self.views_changed(branch);
-        self.erase_if_unreferenced(branch);
-        true
+/// Removes a hidden snapshot that no clone was created from.
+pub(crate) fn apply_fork_point_drop(state: &mut MetaState, branch: BranchId, generation: Generation) -> bool {
+    let row = state.snapshots.get(&(branch, generation));
+    if !row.is_some_and(|s| s.is_fork_point() && s.state == SnapshotState::Sealed) {
+        return false;
     }
+    state.remove_snapshot(branch, generation);
+    state.queue_retention_lists(branch);
+    state.views_changed(branch);
+    state.erase_if_unreferenced(branch);
+    true
+}
 
-    /// Checks that the volume still points at branch `expected` and can be rolled back to `point` now.
-    pub fn check_rollback(
-        &self,
-        volume: VolumeId,
-        expected: BranchId,
-        point: Point,
-    ) -> Result<(), AdminRefusal> {
-        let row = self.live_volume(volume)?;
-        let name = || row.name.clone();
-        if row.branch != expected {
-            return Err(AdminRefusal::Changed { name: name() });
-        }
-        let source = self.sealed_point(point)?;
-        if source.volume != volume || source.is_fork_point() {
-            let name = self.snapshot_name(point.0, point.1);
-            return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name });
-        }
-        self.check_not_frozen(expected)?;
-        let branch = &self.branches[&expected];
-        self.check_replaceable(expected)?;
-        if branch.phase != Phase::Ready {
-            return Err(AdminRefusal::NotReady { name: name() });
-        }
-        if branch.sealing.is_some() {
-            return Err(AdminRefusal::SealBusy { name: name() });
-        }
-        if branch.generation.0 == u32::MAX {
-            return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
-        }
-        Ok(())
+/// Checks that the volume still points at branch `expected` and can be rolled back to `point` now.
+pub fn check_rollback(
+    state: &MetaState,
+    volume: VolumeId,
+    expected: BranchId,
+    point: Point,
+) -> Result<(), AdminRefusal> {
+    let row = state.live_volume(volume)?;
+    let name = || row.name.clone();
+    if row.branch != expected {
+        return Err(AdminRefusal::Changed { name: name() });
     }
+    let source = sealed_point(state, point)?;
+    if source.volume != volume || source.is_fork_point() {
+        let name = state.snapshot_name(point.0, point.1);
+        return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name });
+    }
+    state.check_not_frozen(expected)?;
+    let branch = &state.branches[&expected];
+    state.check_replaceable(expected)?;
+    if branch.phase != Phase::Ready {
+        return Err(AdminRefusal::NotReady { name: name() });
+    }
+    if branch.sealing.is_some() {
+        return Err(AdminRefusal::SealBusy { name: name() });
+    }
+    if branch.generation.0 == u32::MAX {
+        return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
+    }
+    Ok(())
+}
 
-    /// Checks that the safety snapshot, if any, still equals the volume: no session was opened since it was
-    /// sealed.
-    pub(crate) fn check_safety(
-        &self,
-        volume: VolumeId,
-        expected: BranchId,
-        safety: Option<Generation>,
-    ) -> Result<(), AdminRefusal> {
-        let Some(generation) = safety else { return Ok(()) };
-        let epoch = self.branches.get(&expected).map(|b| b.epoch);
-        let row = self.snapshots.get(&(expected, generation)).filter(|s| s.state == SnapshotState::Sealed);
-        if row.is_some_and(|s| Some(s.sealed_in) == epoch) {
-            return Ok(());
-        }
-        Err(AdminRefusal::Changed { name: self.live_name(volume)? })
+/// Checks that the safety snapshot, if any, still equals the volume: no session was opened since it was
+/// sealed.
+pub(crate) fn check_safety(
+    state: &MetaState,
+    volume: VolumeId,
+    expected: BranchId,
+    safety: Option<Generation>,
+) -> Result<(), AdminRefusal> {
+    let Some(generation) = safety else { return Ok(()) };
+    let epoch = state.branches.get(&expected).map(|b| b.epoch);
+    let row = state.snapshots.get(&(expected, generation)).filter(|s| s.state == SnapshotState::Sealed);
+    if row.is_some_and(|s| Some(s.sealed_in) == epoch) {
+        return Ok(());
     }
+    Err(AdminRefusal::Changed { name: state.live_name(volume)? })
+}
 
-    /// Checks the placement of the branch that replaces `old`, and returns its geometry. `point` must exist.
-    pub(crate) fn check_rollback_plan(
-        &self,
-        old: BranchId,
-        point: Point,
-        plan: &Plan,
-    ) -> Result<Geometry, AdminRefusal> {
-        let row = &self.branches[&old];
-        let geometry = Geometry { size: self.snapshots[&point].size, chunk_shift: row.geometry.chunk_shift };
-        self.check_plan(plan, geometry.chunks(), row.class.copies)?;
-        self.check_plan_in(plan, &self.placement(row.volume))?;
-        Ok(geometry)
-    }
+/// Checks the placement of the branch that replaces `old`, and returns its geometry. `point` must exist.
+pub(crate) fn check_rollback_plan(
+    state: &MetaState,
+    old: BranchId,
+    point: Point,
+    plan: &Plan,
+) -> Result<Geometry, AdminRefusal> {
+    let row = &state.branches[&old];
+    let geometry = Geometry { size: state.snapshots[&point].size, chunk_shift: row.geometry.chunk_shift };
+    state.check_plan(plan, geometry.chunks(), row.class.copies)?;
+    state.check_plan_in(plan, &state.placement(row.volume))?;
+    Ok(geometry)
+}
 
-    pub(crate) fn apply_rollback(
-        &mut self,
-        at: u64,
-        volume: VolumeId,
-        old: BranchId,
-        point: Point,
-        plan: &Plan,
-    ) -> Decision {
-        self.check_rollback(volume, old, point)?;
-        let geometry = self.check_rollback_plan(old, point, plan)?;
-        let class = self.branches[&old].class;
-        let level = Level { branch: point.0, generation: point.1, size: geometry.size };
-        let key = self.key_of_volume(volume);
-        let new = self.add_branch(at, volume, geometry, class, Some(level), plan);
-        self.bind_key(new, key);
-        self.volumes.get_mut(&volume).expect("checked above").branch = new;
-        self.mark_dirty(Key::Volume(volume));
-        self.end_job(at, old, JobState::Aborted);
-        self.retire_branch(old);
-        self.restart_age(volume);
-        let name = self.branch_name(new);
-        let to = self.snapshot_name(point.0, point.1);
-        self.log_event(at, EventKind::RolledBack { name, to });
-        self.assign_creator(at, new, plan);
-        Ok(AdminResponse::Done)
-    }
+pub(crate) fn apply_rollback(
+    state: &mut MetaState,
+    at: u64,
+    volume: VolumeId,
+    old: BranchId,
+    point: Point,
+    plan: &Plan,
+) -> Decision {
+    check_rollback(state, volume, old, point)?;
+    let geometry = check_rollback_plan(state, old, point, plan)?;
+    let class = state.branches[&old].class;
+    let level = Level { branch: point.0, generation: point.1, size: geometry.size };
+    let key = keys::key_of_volume(state, volume);
+    let new = state.add_branch(at, volume, geometry, class, Some(level), plan);
+    state.bind_key(new, key);
+    state.volumes.get_mut(&volume).expect("checked above").branch = new;
+    state.mark_dirty(Key::Volume(volume));
+    state.end_job(at, old, JobState::Aborted);
+    retire_branch(state, old);
+    state.restart_age(volume);
+    let name = state.branch_name(new);
+    let to = state.snapshot_name(point.0, point.1);
+    state.log_event(at, EventKind::RolledBack { name, to });
+    state.assign_creator(at, new, plan);
+    Ok(AdminResponse::Done)
+}
 
-    /// Retires the branch that a rollback replaced. No guest writes it again, and its last head is not
-    /// retained.
-    fn retire_branch(&mut self, branch: BranchId) {
-        self.end_session(branch);
-        self.set_assigned(branch, None);
-        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
-        row.generation = Generation(row.generation.0 + 1);
-        if row.clean && row.session.is_none() {
-            row.unsealed = row.generation;
-        } else {
-            // Replicas may differ in the last head until a maintenance session has closed the branch cleanly.
-            self.index.unclosed.insert(branch);
-        }
-        self.queue_retention_lists(branch);
-        self.views_changed(branch);
-        self.erase_if_unreferenced(branch);
+/// Retires the branch that a rollback replaced. No guest writes it again, and its last head is not
+/// retained.
+fn retire_branch(state: &mut MetaState, branch: BranchId) {
+    state.end_session(branch);
+    state.set_assigned(branch, None);
+    let row = state.branches.get_mut(&branch).expect("the caller looked it up");
+    row.generation = Generation(row.generation.0 + 1);
+    if row.clean && row.session.is_none() {
+        row.unsealed = row.generation;
+    } else {
+        // Replicas may differ in the last head until a maintenance session has closed the branch cleanly.
+        state.index.unclosed.insert(branch);
     }
+    state.queue_retention_lists(branch);
+    state.views_changed(branch);
+    state.erase_if_unreferenced(branch);
 }

@@ -6,56 +6,29 @@
 //! Nothing here needs to survive a leader change. The snapshot's name is derived from the request, so a retry
 //! with the next leader finds it. A hidden snapshot that no retry claims is removed after a timeout.
 
-pub mod commands;
+pub(super) mod calls;
+pub(super) mod commands;
 
 use crate::core::branches::rows::{Class, SnapshotState};
-use crate::core::calls::admin::AdminRequest;
+use crate::core::calls::call::{Call, Result};
 use crate::core::calls::ids::{ProposalKey, Token};
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::commands::answer::Response;
-use crate::core::commands::command::{Command, Op, Plan, RewindItem, SnapshotItem};
+use crate::core::commands::command::{Op, Plan, RewindItem, SnapshotItem};
 use crate::core::commands::validate::{check_copies, check_size};
 use crate::core::placement::pools::speed::Destination;
-use crate::features::projects::{self, Contents};
+use crate::features::projects::{self, Config, Contents};
 use crate::features::rewind::{find_points, find_source};
-use crate::features::volumes::clone::commands::hidden_name;
-use crate::service::Service;
-use crate::state::MetaState;
+use crate::features::snapshots;
+use crate::features::volumes::clone::commands::{check_rollback, hidden_name};
+use crate::registry::Context;
 use proto::{BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, Span, Time, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1::SnapshotName;
 use std::collections::{BTreeMap, VecDeque};
 
 /// How long a request waits for its snapshot. This covers an earlier seal plus its own.
 const SNAPSHOT_TIMEOUT: Span = Span::secs(12);
-
-type Point = (BranchId, Generation);
-
-#[derive(Debug)]
-struct QueuedRequest {
-    token: Token,
-    id: Option<RequestId>,
-    request: AdminRequest,
-    since: Time,
-    /// The request's snapshot has been proposed.
-    snapshot_proposed: bool,
-    /// For a rewind, the number of volumes whose safety snapshot is sealed.
-    saved: usize,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct CloneTracker {
-    seen: LogIndex,
-    queue: VecDeque<QueuedRequest>,
-    /// The hidden snapshots, and when to remove each.
-    unused: BTreeMap<Point, Time>,
-}
-
-impl CloneTracker {
-    pub(crate) fn next_wake(&self) -> Time {
-        let queue = self.queue.iter().map(|o| o.since + SNAPSHOT_TIMEOUT);
-        self.unused.values().copied().chain(queue).min().unwrap_or(Time::NEVER)
-    }
-}
 
 /// How long an unused hidden snapshot is kept for a retry of its request.
 const UNUSED_FORK_POINT_TTL: Span = Span::secs(60);
@@ -63,15 +36,43 @@ const UNUSED_FORK_POINT_TTL: Span = Span::secs(60);
 /// The delay before a removal that had no effect is proposed again.
 const DROP_RETRY: Span = Span::secs(1);
 
-/// The first thing to do for a request.
-enum Step {
-    Propose(Op),
-    /// Snapshot the volume's head first. Without a name, the snapshot is hidden.
-    SnapshotFirst {
-        volume: VolumeId,
-        id: u128,
-        name: Option<String>,
-    },
+type Point = (BranchId, Generation);
+
+/// A request for a new branch.
+#[derive(Debug)]
+enum Fork {
+    Clone(Box<NewClone>),
+    Rollback { to: SnapshotName, takes_safety_snapshot: bool },
+    Rewind { names: Vec<String>, minute_ms: u64 },
+}
+
+#[derive(Debug)]
+struct NewClone {
+    source: String,
+    /// A snapshot or a minute of the source. `None` stands for its current contents.
+    snapshot: Option<String>,
+    name: String,
+    /// In bytes. `None` keeps the source's size.
+    size: Option<u64>,
+    /// `None` keeps the source's replication settings.
+    class: Option<Class>,
+    prefer: Option<NodeId>,
+    config: Config,
+}
+
+/// The progress of the call that has requested a [`Fork`].
+#[derive(Debug)]
+struct Attempt {
+    token: Token,
+    id: Option<RequestId>,
+    is_dry_run: bool,
+    /// The ID of the snapshot that the request takes first.
+    snapshot_id: u128,
+    since: Time,
+    /// The request's snapshot has been proposed.
+    snapshot_proposed: bool,
+    /// For a rewind, the number of volumes whose safety snapshot is sealed.
+    saved: usize,
 }
 
 enum Progress {
@@ -79,123 +80,167 @@ enum Progress {
     Wait,
 }
 
-fn safety_name(id: u128) -> String {
-    format!("{}{:08x}", schema::marks::BEFORE_ROLLBACK, id >> 96)
+#[derive(Debug, Default)]
+pub(super) struct CloneTracker {
+    seen: LogIndex,
+    queue: VecDeque<(Fork, Attempt)>,
+    /// The hidden snapshots, and when to remove each.
+    unused: BTreeMap<Point, Time>,
 }
 
-impl Service {
-    pub(crate) fn fork_request(
-        &mut self,
-        state: &MetaState,
-        token: Token,
-        id: Option<RequestId>,
-        request: AdminRequest,
-    ) {
-        let queued =
-            QueuedRequest { token, id, request, since: self.now, snapshot_proposed: false, saved: 0 };
-        self.fork_step(state, queued);
+impl CloneTracker {
+    pub fn next_wake(&self) -> Time {
+        let queue = self.queue.iter().map(|(_, attempt)| attempt.since + SNAPSHOT_TIMEOUT);
+        self.unused.values().copied().chain(queue).min().unwrap_or(Time::NEVER)
+    }
+
+    /// Takes over a call whose privileges have been checked. Its handler must return `Reply::Later`.
+    fn begin(&mut self, cx: &mut Context, call: &Call, fork: Fork) {
+        let attempt = Attempt {
+            token: call.token,
+            id: call.id,
+            is_dry_run: call.is_dry_run,
+            snapshot_id: call.implicit_snapshot_id(),
+            since: cx.core.now,
+            snapshot_proposed: false,
+            saved: 0,
+        };
+        self.step(cx, fork, attempt);
     }
 
     /// Proposes the request's command, refuses the request, or queues it.
-    fn fork_step(&mut self, state: &MetaState, mut queued: QueuedRequest) {
+    fn step(&mut self, cx: &mut Context, fork: Fork, mut attempt: Attempt) {
         // A duplicate of the request may have been applied in the meantime.
-        if let Some(Response::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
-            return self.on_admin_result(state, queued.token, response);
+        if let Some(Response::Admin(result)) = attempt.id.and_then(|id| cx.state.cached_response(id)) {
+            return cx.core.results.push_back((attempt.token, result));
         }
-        let command = match queued.request {
-            AdminRequest::VolumeRewind { .. } => self.rewind_command(state, &mut queued),
-            _ => self.fork_command(state, &mut queued),
-        };
-        match command {
-            Ok(Some(op)) => drop(self.propose_for_admin(queued.token, queued.id, op)),
-            Ok(None) if queued.snapshot_proposed && self.dry_runs.contains(queued.token) => {
-                let (with_snapshot, _) = self.dry_runs.evaluate(queued.token, state);
-                self.fork_step(&with_snapshot, queued);
+        match attempt.command(cx, &fork) {
+            Ok(Some(op)) => {
+                cx.core.propose_for_admin(attempt.token, attempt.id, op);
             }
-            Ok(None) => self.clones.queue.push_back(queued),
-            Err(refusal) => self.respond_to_admin(queued.token, Err(refusal)),
+            Ok(None) if attempt.snapshot_proposed && attempt.is_dry_run => {
+                let (with_snapshot, _) = cx.core.dry_runs.evaluate(attempt.token, cx.state);
+                self.step(&mut Context { state: &with_snapshot, core: cx.core }, fork, attempt);
+            }
+            Ok(None) => self.queue.push_back((fork, attempt)),
+            Err(refusal) => cx.core.respond_to_admin(attempt.token, Err(refusal)),
         }
     }
 
-    /// Returns the clone or rollback command, or `None` while the request waits for its snapshot.
-    fn fork_command(
-        &mut self,
-        state: &MetaState,
-        queued: &mut QueuedRequest,
-    ) -> Result<Option<Op>, AdminRefusal> {
-        let step = match &queued.request {
-            AdminRequest::VolumeClone { source, snapshot, name, class, id, config, .. } => {
-                if state.volume_named(name).is_some() {
-                    return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.clone() });
-                }
-                state.check_new_name(name)?;
-                // Refuse an invalid request before a snapshot is taken for it.
-                state.resolve_new(
-                    name,
-                    config,
-                    *class,
-                    state.volume_named(source).map(|(volume, _)| volume),
-                )?;
-                match snapshot {
-                    Some(s) => {
-                        let point = find_source(state, source, s)?;
-                        Step::Propose(self.clone_op(state, point, &queued.request)?)
-                    }
-                    None => Step::SnapshotFirst { volume: find_volume(state, source)?, id: *id, name: None },
-                }
-            }
-            AdminRequest::VolumeRollback { name, safety } => {
-                let (point, _) = find_snapshot(state, name)?;
-                let volume = find_volume(state, &name.volume)?;
-                match safety {
-                    None => Step::Propose(self.rollback_op(state, volume, point, None)?),
-                    Some(id) => Step::SnapshotFirst { volume, id: *id, name: Some(safety_name(*id)) },
-                }
-            }
-            _ => unreachable!("the caller matched the variant"),
-        };
-        let (volume, id, name) = match step {
-            Step::Propose(op) => return Ok(Some(op)),
-            Step::SnapshotFirst { volume, id, name } => (volume, id, name),
-        };
-        if let AdminRequest::VolumeRollback { name: to, .. } = &queued.request
-            && !queued.snapshot_proposed
-        {
-            // Refuse an impossible rollback before taking the safety snapshot. A seal in progress only causes
-            // a wait.
-            let (point, _) = find_snapshot(state, to)?;
-            match state.check_rollback(volume, state.volumes()[&volume].branch, point) {
-                Ok(()) | Err(AdminRefusal::SealBusy { .. }) => {}
-                Err(refusal) => return Err(refusal),
-            }
-            if name.as_ref().is_some_and(|n| state.snapshot_named(volume, n).is_none()) {
-                state.check_quota(volume)?;
+    /// Continues the waiting requests, and removes the hidden snapshots that no request has claimed.
+    pub fn maintain(&mut self, cx: &mut Context) {
+        let state = cx.state;
+        for (fork, attempt) in std::mem::take(&mut self.queue) {
+            self.step(cx, fork, attempt);
+        }
+        let now = cx.core.now;
+        if self.seen != state.applied() {
+            self.seen = state.applied();
+            let hidden = &state.index().hidden;
+            self.unused.retain(|point, _| hidden.contains(point));
+            for point in hidden {
+                self.unused.entry(*point).or_insert(now + UNUSED_FORK_POINT_TTL);
             }
         }
-        let Progress::Ready(point) = self.ensure_snapshot(state, queued, volume, id, name)? else {
-            return Ok(None);
-        };
-        let op = match &queued.request {
-            request @ AdminRequest::VolumeClone { .. } => self.clone_op(state, point, request)?,
-            AdminRequest::VolumeRollback { name, .. } => {
-                let (to, _) = find_snapshot(state, name)?;
-                self.rollback_op(state, volume, to, Some(point.1))?
+        let late: Vec<Point> =
+            self.unused.iter().filter(|(_, due)| **due <= now).map(|(point, _)| *point).collect();
+        for (branch, generation) in late {
+            self.unused.insert((branch, generation), now + DROP_RETRY);
+            cx.core.propose_internal(
+                ProposalKey::UnusedForkPoint(branch, generation),
+                Op::ForkPointDrop { branch, generation },
+            );
+        }
+    }
+
+    /// Redirects all waiting requests after leadership was lost.
+    pub fn abandon(&mut self, cx: &mut Context) {
+        for (_, attempt) in std::mem::take(self).queue {
+            // A retry is safe: the snapshot may exist, but the clone or rollback was not proposed.
+            cx.core.respond_not_leader(attempt.token);
+        }
+    }
+}
+
+impl Attempt {
+    /// Returns the request's command, or `None` while the request waits for a snapshot.
+    fn command(&mut self, cx: &mut Context, fork: &Fork) -> Result<Option<Op>> {
+        match fork {
+            Fork::Clone(clone) => self.clone_command(cx, clone),
+            Fork::Rollback { to, takes_safety_snapshot } => {
+                self.rollback_command(cx, to, *takes_safety_snapshot)
             }
-            _ => unreachable!("the caller matched the variant"),
+            Fork::Rewind { names, minute_ms } => self.rewind_command(cx, names, *minute_ms),
+        }
+    }
+
+    fn clone_command(&mut self, cx: &mut Context, clone: &NewClone) -> Result<Option<Op>> {
+        let state = cx.state;
+        let name = &clone.name;
+        // Refuse an invalid request before a snapshot is taken for it.
+        if state.volume_named(name).is_some() {
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.clone() });
+        }
+        projects::check_new_name(state, name)?;
+        let source = find_volume(state, &clone.source)?;
+        let resolved = projects::resolve_new(state, name, &clone.config, clone.class, Some(source))?;
+
+        let (branch, generation) = match &clone.snapshot {
+            Some(word) => find_source(state, &clone.source, word)?,
+            None => match self.ensure_snapshot(cx, source, self.snapshot_id, None)? {
+                Progress::Ready(point) => point,
+                Progress::Wait => return Ok(None),
+            },
         };
-        Ok(Some(op))
+        let size = clone.size.unwrap_or(state.snapshots()[&(branch, generation)].size);
+        check_size(size)?;
+        check_copies(resolved.class.copies, resolved.class.min_in_sync)?;
+        let geometry = Geometry { size, chunk_shift: state.branches()[&branch].geometry.chunk_shift };
+        let destination = state.new_destination(name, &resolved);
+        let plan = plan_like(cx, branch, resolved.class, geometry, clone.prefer, &destination)?;
+        let contents = Contents::Clone { branch, generation };
+        Ok(Some(projects::creation(state, name.clone(), size, contents, plan, resolved)))
+    }
+
+    fn rollback_command(
+        &mut self,
+        cx: &mut Context,
+        to: &SnapshotName,
+        takes_safety_snapshot: bool,
+    ) -> Result<Option<Op>> {
+        let state = cx.state;
+        let (point, _) = find_snapshot(state, to)?;
+        let volume = find_volume(state, &to.volume)?;
+        let current_branch = state.volumes()[&volume].branch;
+        let mut safety = None;
+        if takes_safety_snapshot {
+            let name = safety_name(self.snapshot_id);
+            if !self.snapshot_proposed {
+                // Refuse an impossible rollback before taking the safety snapshot. A seal in progress only causes
+                // a wait.
+                match check_rollback(state, volume, current_branch, point) {
+                    Ok(()) | Err(AdminRefusal::SealBusy { .. }) => {}
+                    Err(refusal) => return Err(refusal),
+                }
+                if state.snapshot_named(volume, &name).is_none() {
+                    snapshots::check_quota(state, volume)?;
+                }
+            }
+            match self.ensure_snapshot(cx, volume, self.snapshot_id, Some(name))? {
+                Progress::Ready((_, generation)) => safety = Some(generation),
+                Progress::Wait => return Ok(None),
+            }
+        }
+        let plan = plan_rollback(cx, volume, point)?;
+        let (branch, generation) = point;
+        Ok(Some(Op::Rollback { volume, current_branch, branch, generation, plan, safety }))
     }
 
     /// Returns the rewind command, or `None` while the request waits for a safety snapshot. No guest is writing, so these
     /// snapshots are consistent although they are taken in turn.
-    fn rewind_command(
-        &mut self,
-        state: &MetaState,
-        queued: &mut QueuedRequest,
-    ) -> Result<Option<Op>, AdminRefusal> {
-        let AdminRequest::VolumeRewind { ref names, minute_ms, id } = queued.request else {
-            unreachable!("the caller matched the variant")
-        };
+    fn rewind_command(&mut self, cx: &mut Context, names: &[String], minute_ms: u64) -> Result<Option<Op>> {
+        let state = cx.state;
+        let id = self.snapshot_id;
         let points = find_points(state, names, minute_ms)?;
         let name = safety_name(id);
         let mut is_busy = false;
@@ -203,37 +248,36 @@ impl Service {
         for &(volume, point) in &points {
             let branch = state.volumes()[&volume].branch;
             state.check_not_held(volume)?;
-            match state.check_rollback(volume, branch, point) {
-                Ok(()) => is_busy |= self.is_recording(state, branch),
+            match check_rollback(state, volume, branch, point) {
+                Ok(()) => is_busy |= cx.core.is_recording(state, branch),
                 Err(AdminRefusal::SealBusy { .. }) => is_busy = true,
                 Err(refusal) => return Err(refusal),
             }
             if state.snapshot_named(volume, &name).is_none() {
-                state.check_quota(volume)?;
+                snapshots::check_quota(state, volume)?;
             }
         }
         // A dry run continues on a copy of the state, in which no seal would end.
-        let may_wait = self.now < queued.since + SNAPSHOT_TIMEOUT && !queued.snapshot_proposed;
+        let may_wait = cx.core.now < self.since + SNAPSHOT_TIMEOUT && !self.snapshot_proposed;
         if is_busy && may_wait {
             return Ok(None);
         }
         let mut safeties = Vec::new();
         for &(volume, _) in &points {
-            let progress =
-                self.ensure_snapshot(state, queued, volume, id ^ u128::from(volume.0), Some(name.clone()))?;
+            let progress = self.ensure_snapshot(cx, volume, id ^ u128::from(volume.0), Some(name.clone()))?;
             let Progress::Ready(safety) = progress else { return Ok(None) };
             safeties.push(safety);
-            if safeties.len() > queued.saved {
-                queued.saved = safeties.len();
-                queued.snapshot_proposed = false;
+            if safeties.len() > self.saved {
+                self.saved = safeties.len();
+                self.snapshot_proposed = false;
             }
         }
-        if is_busy && !self.dry_runs.contains(queued.token) && self.now < queued.since + SNAPSHOT_TIMEOUT {
+        if is_busy && !self.is_dry_run && cx.core.now < self.since + SNAPSHOT_TIMEOUT {
             return Ok(None);
         }
         let mut items = Vec::new();
         for ((volume, point), safety) in points.into_iter().zip(safeties) {
-            items.push(RewindItem { volume, safety, point, plan: self.plan_rollback(state, volume, point)? });
+            items.push(RewindItem { volume, safety, point, plan: plan_rollback(cx, volume, point)? });
         }
         Ok(Some(Op::Rewind { items }))
     }
@@ -241,17 +285,17 @@ impl Service {
     /// Proposes the snapshot that the request needs, if that has not been done, and returns its progress.
     fn ensure_snapshot(
         &mut self,
-        state: &MetaState,
-        queued: &mut QueuedRequest,
+        cx: &mut Context,
         volume: VolumeId,
         id: u128,
         name: Option<String>,
-    ) -> Result<Progress, AdminRefusal> {
+    ) -> Result<Progress> {
+        let state = cx.state;
         let row = &state.volumes()[&volume];
         let branch = row.branch;
         let shown = name.clone().unwrap_or_else(|| hidden_name(id));
         let item = SnapshotItem { volume, branch, name: shown, id };
-        let late = self.now >= queued.since + SNAPSHOT_TIMEOUT;
+        let late = cx.core.now >= self.since + SNAPSHOT_TIMEOUT;
         let aborted = || AdminRefusal::SealAborted { names: vec![row.name.clone()] };
         if let Some((point, s)) = state.snapshot_named(volume, &item.name).filter(|(_, s)| s.id == id) {
             return match s.state {
@@ -260,14 +304,14 @@ impl Service {
                 SnapshotState::Sealing => Ok(Progress::Wait),
             };
         }
-        if self.is_in_flight(ProposalKey::ForkPoint(queued.token)) {
+        if cx.core.is_in_flight(ProposalKey::ForkPoint(self.token)) {
             return if late { Err(AdminRefusal::OutcomeUnknown) } else { Ok(Progress::Wait) };
         }
-        if queued.snapshot_proposed {
+        if self.snapshot_proposed {
             return Err(aborted());
         }
         state.check_not_held(volume)?;
-        if self.is_recording(state, branch) && !late && !self.dry_runs.contains(queued.token) {
+        if cx.core.is_recording(state, branch) && !late && !self.is_dry_run {
             return Ok(Progress::Wait);
         }
         match state.check_item(&item) {
@@ -276,125 +320,50 @@ impl Service {
         }
         let generation = state.branches()[&branch].generation;
         let op = Op::ForkPoint { volume, branch, generation, id, name };
-        if self.dry_runs.contains(queued.token) {
-            let command = Command {
-                at_ms: self.stamp_ms(),
-                uptime_ms: self.uptime_ms(),
-                request: None,
-                caller: None,
-                op,
-            };
-            self.dry_runs.record(queued.token, command, None);
-        } else if self.awaits_freeze(state, volume) {
+        if self.is_dry_run {
+            cx.core.assume(self.token, op);
+        } else if cx.core.awaits_freeze(state, volume) {
             // A freeze has its own timeouts.
-            queued.since = self.now;
+            self.since = cx.core.now;
             return Ok(Progress::Wait);
-        } else if self.propose_internal(ProposalKey::ForkPoint(queued.token), op) {
-            self.use_freeze(state, volume, id);
+        } else if cx.core.propose_internal(ProposalKey::ForkPoint(self.token), op) {
+            cx.core.use_freeze(state, volume, id);
         }
-        queued.snapshot_proposed = true;
+        self.snapshot_proposed = true;
         Ok(Progress::Wait)
     }
+}
 
-    fn clone_op(
-        &self,
-        state: &MetaState,
-        (branch, generation): Point,
-        request: &AdminRequest,
-    ) -> Result<Op, AdminRefusal> {
-        let AdminRequest::VolumeClone { name, size, class, prefer, config, .. } = request else {
-            unreachable!("the caller matched the variant")
-        };
-        let row = &state.branches()[&branch];
-        let source_size = state.snapshots()[&(branch, generation)].size;
-        let size = size.unwrap_or(source_size);
-        let resolved = state.resolve_new(name, config, *class, Some(row.volume))?;
-        check_size(size)?;
-        check_copies(resolved.class.copies, resolved.class.min_in_sync)?;
-        let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let destination = state.new_destination(name, &resolved);
-        let plan = self.plan_like(state, branch, resolved.class, geometry, *prefer, &destination)?;
-        Ok(projects::calls::creation(
-            state,
-            name.clone(),
-            size,
-            Contents::Clone { branch, generation },
-            plan,
-            resolved,
-        ))
-    }
+fn safety_name(id: u128) -> String {
+    format!("{}{:08x}", schema::marks::BEFORE_ROLLBACK, id >> 96)
+}
 
-    fn rollback_op(
-        &self,
-        state: &MetaState,
-        volume: VolumeId,
-        (branch, generation): Point,
-        safety: Option<Generation>,
-    ) -> Result<Op, AdminRefusal> {
-        let current_branch = state.volumes()[&volume].branch;
-        let plan = self.plan_rollback(state, volume, (branch, generation))?;
-        Ok(Op::Rollback { volume, current_branch, branch, generation, plan, safety })
-    }
+fn plan_rollback(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {
+    let state = cx.state;
+    let row = &state.branches()[&state.volumes()[&volume].branch];
+    let geometry = Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
+    plan_like(cx, point.0, row.class, geometry, None, &state.destination(volume))
+}
 
-    fn plan_rollback(&self, state: &MetaState, volume: VolumeId, point: Point) -> Result<Plan, AdminRefusal> {
-        let row = &state.branches()[&state.volumes()[&volume].branch];
-        let geometry =
-            Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
-        self.plan_like(state, point.0, row.class, geometry, None, &state.destination(volume))
-    }
-
-    /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives
-    /// accept more. Stale replicas are followed only if the in-sync ones are too few.
-    pub(crate) fn plan_like(
-        &self,
-        state: &MetaState,
-        parent: BranchId,
-        class: Class,
-        geometry: Geometry,
-        prefer: Option<NodeId>,
-        destination: &Destination,
-    ) -> Result<Plan, AdminRefusal> {
-        let drives = |c: proto::Configuration| -> Vec<DriveId> {
-            let missing = usize::from(class.copies).saturating_sub(c.in_sync_count());
-            let stale = c.members.iter().filter(|m| !m.in_sync()).take(missing);
-            c.in_sync().chain(stale).map(|m| m.location.drive).collect()
-        };
-        let runs = state.chunks(parent).into_iter().flat_map(|chunks| chunks.runs());
-        let like = Vec::from_iter(runs.map(|run| (drives(run.first), run.chunks)));
-        self.place_new(state, class, geometry.chunks(), destination, |placer| {
-            placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
-        })
-    }
-
-    pub(crate) fn maintain_clones(&mut self, state: &MetaState) {
-        for queued in std::mem::take(&mut self.clones.queue) {
-            self.fork_step(state, queued);
-        }
-        let now = self.now;
-        if self.clones.seen != state.applied() {
-            self.clones.seen = state.applied();
-            let hidden = &state.index().hidden;
-            self.clones.unused.retain(|point, _| hidden.contains(point));
-            for point in hidden {
-                self.clones.unused.entry(*point).or_insert(now + UNUSED_FORK_POINT_TTL);
-            }
-        }
-        let late: Vec<Point> =
-            self.clones.unused.iter().filter(|(_, due)| **due <= now).map(|(point, _)| *point).collect();
-        for (branch, generation) in late {
-            self.clones.unused.insert((branch, generation), now + DROP_RETRY);
-            self.propose_internal(
-                ProposalKey::UnusedForkPoint(branch, generation),
-                Op::ForkPointDrop { branch, generation },
-            );
-        }
-    }
-
-    /// Redirects all waiting requests after leadership was lost.
-    pub(crate) fn abandon_clones(&mut self) {
-        for queued in std::mem::take(&mut self.clones).queue {
-            // A retry is safe: the snapshot may exist, but the clone or rollback was not proposed.
-            self.respond_not_leader(queued.token);
-        }
-    }
+/// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives
+/// accept more. Stale replicas are followed only if the in-sync ones are too few.
+fn plan_like(
+    cx: &Context,
+    parent: BranchId,
+    class: Class,
+    geometry: Geometry,
+    prefer: Option<NodeId>,
+    destination: &Destination,
+) -> Result<Plan> {
+    let state = cx.state;
+    let drives = |c: proto::Configuration| -> Vec<DriveId> {
+        let missing = usize::from(class.copies).saturating_sub(c.in_sync_count());
+        let stale = c.members.iter().filter(|m| !m.in_sync()).take(missing);
+        c.in_sync().chain(stale).map(|m| m.location.drive).collect()
+    };
+    let runs = state.chunks(parent).into_iter().flat_map(|chunks| chunks.runs());
+    let like = Vec::from_iter(runs.map(|run| (drives(run.first), run.chunks)));
+    cx.core.place_new(state, class, geometry.chunks(), destination, |placer| {
+        placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
+    })
 }

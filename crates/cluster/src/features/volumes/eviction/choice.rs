@@ -1,5 +1,6 @@
 //! Chooses what gives way on a drive, from the space that each candidate would free there.
 
+use crate::features::rewind;
 use crate::features::rewind::commands::POINTS_PER_COMMAND;
 use crate::features::volumes::space::gain::Gain;
 use crate::state::MetaState;
@@ -81,7 +82,8 @@ pub(super) fn oldest_points(
     cuts: u32,
     spared_from_ms: u64,
 ) -> Vec<(BranchId, Generation)> {
-    let old = state.droppable_history(volume).take_while(|(_, point)| point.uptime_ms < spared_from_ms);
+    let old =
+        rewind::droppable_history(state, volume).take_while(|(_, point)| point.uptime_ms < spared_from_ms);
     let mut points = Vec::from_iter(old.map(|(view, _)| view));
     let divisor = FIRST_CUT_DIVISOR >> cuts.min(FIRST_CUT_DIVISOR.ilog2());
     points.truncate(points.len().div_ceil(divisor).min(POINTS_PER_COMMAND));

@@ -19,11 +19,13 @@ mod choice;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
 use crate::core::membership::rows::Fill;
+use crate::features::projects;
 use crate::features::rewind::histories_on;
 use crate::features::volumes::eviction::choice::{Need, oldest_points};
+use crate::features::volumes::space::SpaceMeasurements;
 use crate::features::volumes::space::gain::Gain;
-use crate::service::Service;
-use crate::state::MetaState;
+use crate::features::volumes::trash::commands::evictable_trash;
+use crate::registry::{Context, View};
 use errors::health_codes;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::text::{abbreviate, count};
@@ -64,7 +66,7 @@ impl Shortage {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Shortages {
+pub(super) struct Shortages {
     drives: BTreeMap<DriveId, Shortage>,
     /// When the drives above `critical_percent` are examined next.
     next_check: Time,
@@ -103,58 +105,58 @@ enum Relief {
     Evict(LogIndex, VolumeId, DriveId),
 }
 
-impl Service {
+impl Shortages {
     /// Decides whether a write that has found `drives` full should wait, and makes room for it if that is possible.
-    pub(crate) fn need_space(
+    pub fn need_space(
         &mut self,
-        state: &MetaState,
+        cx: &mut Context,
+        spaces: &mut SpaceMeasurements,
         branch: BranchId,
         epoch: Epoch,
         drives: &[DriveId],
     ) -> MetaResponse {
+        let state = cx.state;
         let row = state.branches().get(&branch).filter(|row| row.epoch == epoch && row.guest().is_some());
-        let is_guest = row.is_some_and(|row| !self.belongs_to_job(state, row.volume, drives));
-        let reliefs = drives.iter().filter(|_| is_guest).map(|drive| self.relief(state, *drive));
+        let is_guest = row.is_some_and(|row| !belongs_to_job(cx, row.volume, drives));
+        if !is_guest {
+            return MetaResponse::Refused(MetaRefusal::NoSpace);
+        }
+        let reliefs = drives.iter().map(|drive| self.relief(cx, spaces, *drive));
         match reliefs.min().unwrap_or(Relief::Impossible) {
             Relief::Impossible => return MetaResponse::Refused(MetaRefusal::NoSpace),
             Relief::Wait => return MetaResponse::Ok,
             Relief::DropPoints(drive, volume, points) => {
-                self.propose_internal(ProposalKey::Evict, Op::HistoryDrop { points, for_drive: Some(drive) });
-                for shortage in self.shortages.drives.values_mut() {
+                cx.core
+                    .propose_internal(ProposalKey::Evict, Op::HistoryDrop { points, for_drive: Some(drive) });
+                for shortage in self.drives.values_mut() {
                     shortage.last_cut =
-                        Some(Cut { volume, count: shortage.cuts_of(volume) + 1, at: self.now });
+                        Some(Cut { volume, count: shortage.cuts_of(volume) + 1, at: cx.core.now });
                 }
             }
             Relief::Evict(trashed, volume, drive) => {
-                self.propose_internal(ProposalKey::Evict, Op::TrashEvict { volume, trashed, drive });
+                cx.core.propose_internal(ProposalKey::Evict, Op::TrashEvict { volume, trashed, drive });
             }
         }
         // The other replicas of the same data are freed too, so all drives get time for that.
-        for shortage in self.shortages.drives.values_mut() {
-            shortage.unsettled = self.now;
+        for shortage in self.drives.values_mut() {
+            shortage.unsettled = cx.core.now;
         }
         MetaResponse::Ok
     }
 
-    fn belongs_to_job(&self, state: &MetaState, volume: VolumeId, drives: &[DriveId]) -> bool {
-        let marks = state.catalog_entry(volume).and_then(|entry| schema::marks::decode(&entry.labels));
-        state.hold(volume).is_some()
-            || marks.is_some_and(|marks| marks.job.is_some())
-            || drives.iter().any(|drive| self.volumes_being_filled(state, *drive).contains(&volume))
-    }
-
-    fn relief(&mut self, state: &MetaState, drive: DriveId) -> Relief {
+    fn relief(&mut self, cx: &mut Context, spaces: &mut SpaceMeasurements, drive: DriveId) -> Relief {
+        let state = cx.state;
         let Some(row) = state.drives().get(&drive).filter(|_| !state.drive_down(drive)) else {
             return Relief::Impossible;
         };
-        let now = self.now;
-        let is_freeing = state.garbage_count(drive) > 0 || self.is_in_flight(ProposalKey::Evict);
+        let now = cx.core.now;
+        let is_freeing = state.garbage_count(drive) > 0 || cx.core.is_in_flight(ProposalKey::Evict);
         let has_history = !histories_on(state, drive).is_empty();
-        let has_job = !self.volumes_being_filled(state, drive).is_empty();
-        let candidates = state.evictable_trash(self.stamp_ms(), drive);
-        let may_balance = self.balancing_may_relieve(state, drive);
+        let has_job = !cx.core.volumes_being_filled(state, drive).is_empty();
+        let candidates = evictable_trash(state, cx.core.stamp_ms(), drive);
+        let may_balance = cx.core.balancing_may_relieve(state, drive);
         let replicas = state.replicas_on(drive);
-        let all = &mut self.shortages.drives;
+        let all = &mut self.drives;
         all.retain(|_, shortage| now.since(shortage.last_request) < SHORTAGE_GAP);
         let may_get_space = is_freeing || may_balance || has_job || has_history || !candidates.is_empty();
         if !may_get_space && !all.contains_key(&drive) {
@@ -195,30 +197,31 @@ impl Service {
             return Relief::Impossible;
         }
         let measured = shortage.measured.filter(|at| *at > shortage.unsettled).unwrap_or_else(|| {
-            self.spaces.forget_gains(drive);
+            spaces.forget_gains(drive);
             now
         });
-        let relief = self.choose_relief(state, drive, &candidates, now.since(measured));
+        let relief = self.choose_relief(cx, spaces, drive, &candidates, now.since(measured));
         let is_outdated = relief == Relief::Impossible && now.since(measured) >= REMEASURE_INTERVAL;
-        let shortage = self.shortages.drives.get_mut(&drive).expect("inserted above");
+        let shortage = self.drives.get_mut(&drive).expect("inserted above");
         shortage.measured = (!is_outdated).then_some(measured);
         relief
     }
 
     /// Chooses between the histories and the `evictable` trash of a drive that is not freeing any space.
     fn choose_relief(
-        &mut self,
-        state: &MetaState,
+        &self,
+        cx: &Context,
+        spaces: &mut SpaceMeasurements,
         drive: DriveId,
         evictable: &BTreeSet<(LogIndex, VolumeId)>,
         measured_for: Span,
     ) -> Relief {
-        let Some(mut need) = self.need_of(state, drive, state.settings().full_percent) else {
+        let state = cx.state;
+        let Some(mut need) = need_of(cx, drive, state.settings().full_percent) else {
             return Relief::Wait;
         };
-        let histories =
-            self.spaces.gains(state, self.now, drive, histories_on(state, drive).into_keys(), None);
-        let trash = self.trash_gains(state, drive, evictable);
+        let histories = spaces.gains(state, cx.core.now, drive, histories_on(state, drive).into_keys(), None);
+        let trash = trash_gains(cx, spaces, drive, evictable);
         // Small histories lose many minutes for little space, so they count only if nothing else suffices.
         if !need.is_met_by(&histories, &trash) && histories.iter().chain(&trash).all(|gain| gain.is_final) {
             need = need.with_small_histories();
@@ -226,7 +229,7 @@ impl Service {
         let is_enough = need.is_met_by(&histories, &trash);
         let are_histories_final = histories.iter().all(|gain| gain.is_final);
 
-        let shortage = &self.shortages.drives[&drive];
+        let shortage = &self.drives[&drive];
         let shortened = shortage.last_cut.map(|cut| cut.volume);
         if is_enough
             && let Some(volume) = need.next_history(&histories, shortened)
@@ -245,105 +248,115 @@ impl Service {
         }
     }
 
-    fn need_of(&self, state: &MetaState, drive: DriveId, percent: u64) -> Option<Need> {
-        let (capacity, used) = self.liveness.space(state.drives()[&drive].node, drive)?;
-        Some(Need::new(capacity, used, percent))
-    }
-
-    fn trash_gains(
-        &mut self,
-        state: &MetaState,
-        drive: DriveId,
-        evictable: &BTreeSet<(LogIndex, VolumeId)>,
-    ) -> Vec<Gain> {
-        let mut gains =
-            self.spaces.gains(state, self.now, drive, evictable.iter().map(|(_, volume)| *volume), None);
-        // The largest replicas from the heartbeat often spare a write the wait for the measurement.
-        if let Some(status) = self.liveness.drive(state.drives()[&drive].node, drive) {
-            for gain in &mut gains {
-                let own = status
-                    .largest
-                    .iter()
-                    .filter(|size| state.branches_of(gain.volume).any(|branch| branch == size.branch));
-                gain.stored = gain.stored.max(own.map(|size| size.bytes).sum());
-            }
-        }
-        gains
-    }
-
     /// Shortens old histories on the drives that this can bring back below `critical_percent`.
-    pub(crate) fn relieve_critical_drives(&mut self, state: &MetaState) {
-        let now = self.now;
-        if now < self.shortages.next_check {
+    pub fn relieve_critical_drives(&mut self, cx: &mut Context, spaces: &mut SpaceMeasurements) {
+        let state = cx.state;
+        let now = cx.core.now;
+        if now < self.next_check {
             return;
         }
-        self.shortages.next_check = now + CHECK_INTERVAL;
-        self.shortages.resting.retain(|_, until| now < *until);
+        self.next_check = now + CHECK_INTERVAL;
+        self.resting.retain(|_, until| now < *until);
         for (&drive, row) in state.drives() {
             let is_critical =
                 row.fill.is_some_and(|(fill, _)| fill >= Fill::Critical) && !state.drive_down(drive);
-            if is_critical && !self.shortages.resting.contains_key(&drive) {
-                self.relieve_critical(state, drive);
+            if is_critical && !self.resting.contains_key(&drive) {
+                self.relieve_critical(cx, spaces, drive);
             }
         }
     }
 
-    fn relieve_critical(&mut self, state: &MetaState, drive: DriveId) {
-        let now = self.now;
-        let Some(need) = self.need_of(state, drive, state.settings().critical_percent) else { return };
-        let has_waiting_write = self
-            .shortages
-            .drives
-            .get(&drive)
-            .is_some_and(|shortage| now.since(shortage.last_request) < SHORTAGE_GAP);
+    fn relieve_critical(&mut self, cx: &mut Context, spaces: &mut SpaceMeasurements, drive: DriveId) {
+        let state = cx.state;
+        let now = cx.core.now;
+        let Some(need) = need_of(cx, drive, state.settings().critical_percent) else { return };
+        let has_waiting_write =
+            self.drives.get(&drive).is_some_and(|shortage| now.since(shortage.last_request) < SHORTAGE_GAP);
         if need.excess == 0
             || has_waiting_write
             || state.garbage_count(drive) > 0
-            || self.is_in_flight(ProposalKey::Evict)
+            || cx.core.is_in_flight(ProposalKey::Evict)
         {
             return;
         }
-        let spared_from_ms = self.uptime_ms().saturating_sub(SPARED_MS);
+        let spared_from_ms = cx.core.uptime_ms().saturating_sub(SPARED_MS);
         let mut old = histories_on(state, drive);
         old.retain(|_, oldest_ms| *oldest_ms < spared_from_ms);
-        let histories = self.spaces.gains(state, now, drive, old.into_keys(), Some(spared_from_ms));
+        let histories = spaces.gains(state, now, drive, old.into_keys(), Some(spared_from_ms));
         if !histories.iter().all(|gain| gain.is_final) {
             return;
         }
         match need.next_history(&histories, None) {
             Some(volume) if need.is_met_by(&histories, &[]) => {
                 let points = oldest_points(state, volume, 0, spared_from_ms);
-                self.propose_internal(ProposalKey::Evict, Op::HistoryDrop { points, for_drive: Some(drive) });
+                cx.core
+                    .propose_internal(ProposalKey::Evict, Op::HistoryDrop { points, for_drive: Some(drive) });
                 // The cut frees space on all drives of the volume.
                 for (other, _) in state.branches_of(volume).flat_map(|branch| state.drives_of(branch)) {
-                    self.spaces.forget_gains(other);
-                    self.shortages.resting.insert(other, now + REST_AFTER_CUT);
+                    spaces.forget_gains(other);
+                    self.resting.insert(other, now + REST_AFTER_CUT);
                 }
             }
             _ => {
-                self.spaces.forget_gains(drive);
-                self.shortages.resting.insert(drive, now + REST_IF_USELESS);
+                spaces.forget_gains(drive);
+                self.resting.insert(drive, now + REST_IF_USELESS);
             }
         }
     }
+}
 
-    /// Warns of the volumes in the trash that have replicas on a drive above `warn_percent`.
-    pub(crate) fn trash_check(&self, state: &MetaState) -> Option<HealthCheck> {
-        let filling = state.drives().iter().filter(|(_, row)| row.fill.is_some());
-        let volumes: BTreeSet<_> =
-            filling.flat_map(|(drive, _)| state.evictable_trash(self.stamp_ms(), *drive)).collect();
-        let names: Vec<String> =
-            volumes.iter().map(|(_, id)| state.trash()[id].volume.name.clone()).collect();
-        (!names.is_empty()).then(|| HealthCheck {
-            health: Health::Warn.into(),
-            code: health_codes::TRASH_AT_RISK.into(),
-            text: format!(
-                "{} in the trash will be erased early if guests need the space: {}",
-                count(names.len(), "volume"),
-                abbreviate(&names)
-            ),
-            since_ms: None,
-            action: "restore what you still need, and free space or add drives".into(),
-        })
+fn belongs_to_job(cx: &Context, volume: VolumeId, drives: &[DriveId]) -> bool {
+    let state = cx.state;
+    let marks = projects::catalog_entry(state, volume).and_then(|entry| schema::marks::decode(&entry.labels));
+    state.hold(volume).is_some()
+        || marks.is_some_and(|marks| marks.job.is_some())
+        || drives.iter().any(|drive| cx.core.volumes_being_filled(state, *drive).contains(&volume))
+}
+
+fn need_of(cx: &Context, drive: DriveId, percent: u64) -> Option<Need> {
+    let state = cx.state;
+    let (capacity, used) = cx.core.liveness.space(state.drives()[&drive].node, drive)?;
+    Some(Need::new(capacity, used, percent))
+}
+
+fn trash_gains(
+    cx: &Context,
+    spaces: &mut SpaceMeasurements,
+    drive: DriveId,
+    evictable: &BTreeSet<(LogIndex, VolumeId)>,
+) -> Vec<Gain> {
+    let state = cx.state;
+    let mut gains =
+        spaces.gains(state, cx.core.now, drive, evictable.iter().map(|(_, volume)| *volume), None);
+    // The largest replicas from the heartbeat often spare a write the wait for the measurement.
+    if let Some(status) = cx.core.liveness.drive(state.drives()[&drive].node, drive) {
+        for gain in &mut gains {
+            let own = status
+                .largest
+                .iter()
+                .filter(|size| state.branches_of(gain.volume).any(|branch| branch == size.branch));
+            gain.stored = gain.stored.max(own.map(|size| size.bytes).sum());
+        }
     }
+    gains
+}
+
+/// Warns of the volumes in the trash that have replicas on a drive above `warn_percent`.
+pub(super) fn trash_check(view: &View) -> Option<HealthCheck> {
+    let state = view.state;
+    let filling = state.drives().iter().filter(|(_, row)| row.fill.is_some());
+    let volumes: BTreeSet<_> =
+        filling.flat_map(|(drive, _)| evictable_trash(state, view.core.stamp_ms(), *drive)).collect();
+    let names: Vec<String> = volumes.iter().map(|(_, id)| state.trash()[id].volume.name.clone()).collect();
+    (!names.is_empty()).then(|| HealthCheck {
+        health: Health::Warn.into(),
+        code: health_codes::TRASH_AT_RISK.into(),
+        text: format!(
+            "{} in the trash will be erased early if guests need the space: {}",
+            count(names.len(), "volume"),
+            abbreviate(&names)
+        ),
+        since_ms: None,
+        action: "restore what you still need, and free space or add drives".into(),
+    })
 }

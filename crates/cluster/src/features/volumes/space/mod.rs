@@ -14,14 +14,12 @@
 //! - Chunks and replicas that could not be counted are reported as missing, never silently omitted.
 //! - A measurement finishes even if nodes do not respond.
 
-pub(crate) mod gain;
+pub(super) mod gain;
 
 use crate::core::branches::rows::Branch;
-use crate::core::calls::ids::Token;
-use crate::core::calls::lookup::find_volume;
-use crate::service::Service;
+use crate::registry::Context;
 use crate::state::MetaState;
-use proto::control::{MetaResponse, WatchUpdate};
+use proto::control::WatchUpdate;
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
 use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica};
@@ -29,7 +27,6 @@ use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, Generations, Member, NodeId,
     RequestId, Span, Time, VolumeId,
 };
-use schema::refusal::AdminRefusal;
 use schema::v1;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -48,7 +45,7 @@ const SPARSE_BATCH_BYTES: u64 = 256 << 30;
 const BATCH_CHUNKS_MAX: u64 = 1024;
 
 #[derive(Debug, Default)]
-pub(crate) struct SpaceMeasurements {
+pub(super) struct SpaceMeasurements {
     all: BTreeMap<RequestId, Measurement>,
 }
 
@@ -282,27 +279,20 @@ fn representative(state: &MetaState, chunk: ChunkIndex, c: &Configuration) -> Op
     present.get(chunk.0 as usize % present.len().max(1)).map(|m| **m)
 }
 
-impl SpaceMeasurements {
-    pub(crate) fn next_wake(&self) -> Time {
-        self.all.values().map(Measurement::next_wake).min().unwrap_or(Time::NEVER)
-    }
-}
-
 /// The maximum number of concurrent measurements. Further requests wait.
 const CONCURRENT_MAX: usize = 8;
 /// The most measurements that start a batch in one step. The others stay due.
 const BATCHES_PER_STEP: usize = 8;
 
-impl Service {
+impl SpaceMeasurements {
+    pub fn next_wake(&self) -> Time {
+        self.all.values().map(Measurement::next_wake).min().unwrap_or(Time::NEVER)
+    }
+
     /// Starts the measurement with this request ID, or returns its progress.
-    pub(crate) fn measure_space(
-        &mut self,
-        state: &MetaState,
-        name: &str,
-        request: RequestId,
-    ) -> Result<v1::VolumeSpace, AdminRefusal> {
-        let volume = find_volume(state, name)?;
-        let all = &mut self.spaces.all;
+    pub fn poll(&mut self, cx: &Context, volume: VolumeId, request: RequestId) -> v1::VolumeSpace {
+        let state = cx.state;
+        let all = &mut self.all;
         if all.get(&request).is_none_or(|m| m.volume != volume || m.only.is_some()) {
             // Evict a measurement whose result was delivered. If that response was lost, the volume is
             // measured again.
@@ -314,35 +304,27 @@ impl Service {
                 all.remove(&over);
             }
             if requested(all) < CONCURRENT_MAX {
-                all.insert(request, Measurement::new(state, request, volume, self.now));
+                all.insert(request, Measurement::new(state, request, volume, cx.core.now));
             }
         }
-        let m = all.get_mut(&request);
-        Ok(view(
-            state,
-            volume,
-            m.map(|m| {
-                (m.polled_at, m.result_delivered) = (self.now, m.is_done());
-                &*m
-            }),
-        ))
-    }
-
-    /// Handles a node's counts. They are ignored if the sender is not the node that it claims to be.
-    pub(crate) fn measured(
-        &mut self,
-        token: Token,
-        (from, claimed): (NodeId, NodeId),
-        measured: &MeasureResult,
-    ) {
-        if let Some(m) = self.spaces.all.get_mut(&measured.id.request).filter(|_| from == claimed) {
-            m.take(from, measured);
+        if let Some(measurement) = all.get_mut(&request) {
+            measurement.polled_at = cx.core.now;
+            measurement.result_delivered = measurement.is_done();
         }
-        self.respond_to_node(token, MetaResponse::Ok);
+        view(state, volume, all.get(&request))
     }
 
-    pub(crate) fn maintain_spaces(&mut self, state: &MetaState) {
-        let now = self.now;
+    /// Adds the counts that a node has sent.
+    pub fn add_result(&mut self, node: NodeId, measured: &MeasureResult) {
+        if let Some(measurement) = self.all.get_mut(&measured.id.request) {
+            measurement.take(node, measured);
+        }
+    }
+
+    /// Drops the abandoned measurements, and sends the requests that are due.
+    pub fn maintain(&mut self, cx: &mut Context) {
+        let state = cx.state;
+        let now = cx.core.now;
         let live = |m: &Measurement| {
             let exists = match m.only {
                 Some(_) => m.branches.iter().all(|usage| state.branches().contains_key(&usage.branch)),
@@ -350,10 +332,10 @@ impl Service {
             };
             exists && m.polled_at + IDLE_TIMEOUT > now
         };
-        self.spaces.all.retain(|_, m| live(m));
+        self.all.retain(|_, m| live(m));
         let mut out = Vec::new();
         let mut batches = 0;
-        for m in self.spaces.all.values_mut() {
+        for m in self.all.values_mut() {
             if m.pending.is_empty() && !m.is_done() {
                 batches += 1;
                 if batches > BATCHES_PER_STEP {
@@ -363,7 +345,7 @@ impl Service {
             m.step(state, now, &mut out);
         }
         for (node, update) in out {
-            self.notify(node, update);
+            cx.core.notify(node, update);
         }
     }
 }

@@ -4,19 +4,21 @@
 //! property test checks that a branch or generation is retained exactly as long as another branch reads from
 //! it.
 
-use crate::core::calls::admin::SnapshotName;
 use crate::core::commands::command::{Plan, SnapshotItem};
 use crate::features::snapshots::rows::Quota;
-use crate::testing::fleet::{Fleet, Purpose, snapshot_request};
-use crate::testing::*;
-use crate::{
-    AdminRefusal, AdminRequest, AdminResponse, Class, Op, Phase, Response, ServiceEvent, SnapshotState,
+use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::requests::{
+    accept_loss_request, clone_request, drain_drive_request, rollback_request, safe_rollback_request,
+    snapshot_request,
 };
+use crate::testing::*;
+use crate::{AdminRefusal, AdminResponse, Class, Op, Phase, Response, ServiceEvent, SnapshotState};
 use errors::ErrorCode;
 use proptest::prelude::*;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
 use proto::{BranchId, DriveId, Epoch, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
 use schema::refusal::ObjectKind;
+use schema::rpc;
 use schema::v1::WaitFor;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -300,22 +302,11 @@ fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
 
 // The following tests go through the leader service.
 
-/// Builds a request to clone volume `v`, always with the same fork point id.
-fn clone_request(snapshot: Option<&str>, name: &str) -> AdminRequest {
-    crate::testing::fleet::clone_request(snapshot, name, 0xfeed << 112)
-}
-
-/// Builds a request to roll back to `v@a`. `safety` is the id of a snapshot to take first.
-fn rollback_request(safety: Option<u128>) -> AdminRequest {
-    let name = SnapshotName { volume: "v".into(), snapshot: "a".into() };
-    AdminRequest::VolumeRollback { name, safety }
-}
-
 fn snapshot(fleet: &mut Fleet, id: u128, name: &str) {
-    let request = snapshot_request("v", name, id);
-    let token = fleet.submit(id, request);
+    let request = snapshot_request("v", name);
+    let token = fleet.begin(id, request);
     fleet.run(Span::secs(1));
-    assert!(matches!(fleet.admin_responses.remove(&token), Some(Some(Ok(AdminResponse::Snapshots(_))))));
+    assert_eq!(message_of(rpc::CreateSnapshots, fleet.response(token, 0)).snapshots.len(), 1);
 }
 
 /// Returns the set of drives of each chunk.
@@ -327,23 +318,24 @@ fn drives(fleet: &Fleet, branch: BranchId) -> Vec<BTreeSet<DriveId>> {
 #[test]
 fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
     let (mut fleet, branch) = Fleet::with_guest(7, 20_000);
-    let token = fleet.submit(900, clone_request(None, "c"));
+    let token = fleet.begin(900, clone_request(None, "c"));
     assert!(!fleet.admin_responses.contains_key(&token), "the source's session must seal first");
     fleet.run(Span::secs(1));
-    assert!(matches!(fleet.admin_responses[&token], Some(Ok(AdminResponse::VolumeCreated { .. }))));
+    let created = message_of(rpc::CloneVolume, fleet.response(token, 0));
+    assert_eq!(created.id, fleet.show("c").id);
     assert!(fleet.state.snapshots().is_empty());
     fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
     let clone = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
     assert_eq!(drives(&fleet, clone), drives(&fleet, branch), "on its parent's drives");
-    let again = fleet.submit(900, clone_request(None, "c"));
-    assert_eq!(fleet.admin_responses[&again], fleet.admin_responses[&token]);
+    let again = fleet.begin(900, clone_request(None, "c"));
+    assert_eq!(message_of(rpc::CloneVolume, fleet.response(again, 0)), created);
     assert_eq!(fleet.admin(clone_request(None, "c")), err_exists(ObjectKind::Volume, "c"));
     assert!(matches!(fleet.admin(clone_request(Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
     // A retired drive of the parent gets no replicas of a new clone.
     let parent_drives = drives(&fleet, branch);
     let retired = *parent_drives[0].first().expect("the chunk has replicas");
-    fleet.admin(AdminRequest::DriveRetire { drive: retired, retire: true }).expect("the id is known");
-    let token = fleet.submit(901, clone_request(None, "d"));
+    fleet.admin(drain_drive_request(retired, true)).expect("the id is known");
+    let token = fleet.begin(901, clone_request(None, "d"));
     fleet.run(Span::secs(1));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
     let second = fleet.state.volume_named("d").expect("creation succeeds").1.branch;
@@ -360,7 +352,7 @@ fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
 #[test]
 fn an_unused_fork_point_is_dropped_after_a_minute() {
     let (mut fleet, _) = Fleet::with_guest(3, 40);
-    let token = fleet.submit(900, clone_request(None, "c"));
+    let token = fleet.begin(900, clone_request(None, "c"));
     fleet.event(ServiceEvent::LostLeader);
     assert_eq!(fleet.admin_responses[&token], None, "the client is redirected to the next leader");
     fleet.event(ServiceEvent::BecameLeader);
@@ -368,10 +360,10 @@ fn an_unused_fork_point_is_dropped_after_a_minute() {
     let point = fleet.state.snapshots().values().next().expect("the object exists");
     assert!(point.hidden && point.state == SnapshotState::Sealed);
     // A retry of the request reuses the fork point.
-    let token = fleet.submit(900, clone_request(None, "c"));
+    let token = fleet.begin(900, clone_request(None, "c"));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
     assert!(fleet.state.snapshots().is_empty());
-    fleet.submit(901, clone_request(None, "d"));
+    fleet.begin(901, clone_request(None, "d"));
     fleet.change_leader();
     fleet.run(Span::secs(50));
     assert_eq!(fleet.state.snapshots().len(), 1);
@@ -385,7 +377,7 @@ fn an_unused_fork_point_is_dropped_after_a_minute() {
 fn a_clone_whose_source_cannot_be_sealed_is_refused() {
     let (mut fleet, _) = Fleet::with_guest(3, 40);
     fleet.seals_stalled = true;
-    let token = fleet.submit(900, clone_request(None, "c"));
+    let token = fleet.begin(900, clone_request(None, "c"));
     fleet.run(Span::secs(4));
     assert!(!fleet.admin_responses.contains_key(&token));
     fleet.run(Span::secs(3));
@@ -398,7 +390,7 @@ fn a_clone_whose_source_cannot_be_sealed_is_refused() {
 fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_branch() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
     snapshot(&mut fleet, 900, "a");
-    assert!(matches!(fleet.admin_delayed(rollback_request(Some(1))), Err(AdminRefusal::InUse { .. })));
+    assert!(matches!(fleet.admin_delayed(safe_rollback_request("v", "a")), Err(AdminRefusal::InUse { .. })));
     assert_eq!(fleet.state.snapshots().len(), 1, "the refusal leaves no safety snapshot");
     // After an unclean detach, both the safety snapshot and the old branch need a maintenance session.
     fleet.kill(1);
@@ -412,9 +404,9 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
         let detach = MetaRequest::Detach { branch, epoch, clean: false };
         fleet.send(NodeId(1), Purpose::Other, detach);
     }
-    let token = fleet.submit(901, rollback_request(Some(0xabcd << 112)));
+    let token = fleet.begin(0xabcd << 112, safe_rollback_request("v", "a"));
     fleet.run(Span::secs(10));
-    assert_eq!(fleet.admin_responses[&token], Some(Ok(AdminResponse::Done)));
+    assert_eq!(fleet.admin_responses[&token], Some(DONE));
     let (volume, row) = fleet.state.volume_named("v").expect("the object exists");
     let new = row.branch;
     assert_ne!(new, branch);
@@ -602,9 +594,7 @@ fn accepting_a_loss_covers_all_branches_of_the_volume() {
     let (mut fleet, old) = Fleet::with_volume(4, 40);
     snapshot(&mut fleet, 900, "a");
     fleet.admin(clone_request(Some("a"), "c")).expect("cloned");
-    let accept = |fleet: &mut Fleet, name: &str| {
-        fleet.admin(AdminRequest::VolumeAcceptLoss { name: name.into(), reason: "burnt".into() })
-    };
+    let accept = |fleet: &mut Fleet, name: &str| fleet.admin(accept_loss_request(name));
     let accepted = |fleet: &Fleet| fleet.state.branches()[&old].loss_accepted;
     // All nodes lose power, and one replica holder does not come back.
     for node in fleet.nodes.values_mut() {
@@ -620,12 +610,12 @@ fn accepting_a_loss_covers_all_branches_of_the_volume() {
         "the branch belongs to v, although c reads from it"
     );
     assert!(!accepted(&fleet));
-    fleet.admin(rollback_request(None)).expect("rolled back");
+    fleet.admin(rollback_request("v", "a")).expect("rolled back");
     fleet.run(Span::secs(1));
     assert_ne!(fleet.state.volume_named("v").expect("the object exists").1.branch, old);
     assert_eq!(
         (accept(&mut fleet, "v"), accepted(&fleet)),
-        (Ok(AdminResponse::Done), true),
+        (DONE, true),
         "the old branch holds v's snapshot"
     );
 }

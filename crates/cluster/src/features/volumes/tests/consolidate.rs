@@ -1,12 +1,12 @@
 //! Consolidation jobs: which hidden layers they may copy, and the leader's limits on them.
 
 use crate::core::branches::rows::PolicyId;
-use crate::core::calls::admin::SnapshotName;
 use crate::core::commands::command::SnapshotItem;
 use crate::core::jobs::rows::JobKind;
-use crate::testing::fleet::{Fleet, Purpose, drive, snapshot_request};
+use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::testing::requests::{delete_snapshot_request, rollback_request, snapshot_request};
 use crate::testing::*;
-use crate::{AdminRequest, JobState, Op};
+use crate::{JobState, Op};
 use proto::control::{JobBlocker, MetaRefusal, MetaRequest, MetaResponse};
 use proto::{BranchId, JobId, Level, NodeId, Span, VolumeId};
 use schedule::{Retention, Schedule};
@@ -102,12 +102,11 @@ fn fleet_with_layers(count: u32, blocker: JobBlocker) -> (Fleet, Vec<BranchId>) 
     for n in 0..count {
         let volume = format!("v{n}");
         fleet.ready(&volume, 40);
-        fleet.submit(900 + u128::from(n), snapshot_request(&volume, "s", n.into()));
+        fleet.begin(900 + u128::from(n), snapshot_request(&volume, "s"));
         fleet.run(Span::secs(2));
-        let name = SnapshotName { volume: volume.clone(), snapshot: "s".into() };
-        fleet.admin(AdminRequest::VolumeRollback { name: name.clone(), safety: None }).expect("rolled back");
+        fleet.admin(rollback_request(&volume, "s")).expect("rolled back");
         fleet.until("ready", 10, |fleet| fleet.has_reached(&volume, WaitFor::Ready));
-        fleet.admin(AdminRequest::SnapshotDelete { name }).expect("deleted");
+        fleet.admin(delete_snapshot_request(&volume, "s")).expect("deleted");
         branches.push(fleet.state.volume_named(&volume).expect("created above").1.branch);
     }
     fleet.until("jobs started", 10, |fleet| branches.iter().all(|b| fleet.state.running_job(*b).is_some()));

@@ -1,20 +1,23 @@
 //! Provisioning while a node is down, volumes with two copies, and `volume set`.
 
-use crate::core::calls::admin::SnapshotName;
-use crate::testing::fleet::{Fleet, clone_request, create_request, snapshot_request};
-use crate::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{
+    clone_request, copies_request, create_request, drain_node_request, min_in_sync_request, resize_request,
+    safe_rollback_request, snapshot_request,
+};
+use crate::{AdminRefusal, AdminResponse, Class, ClassChange, Request};
 use errors::ErrorCode;
 use proto::{BranchId, Configuration, NodeId, Span};
 use schema::v1::{Health, WaitFor};
+use schema::{rpc, v1};
 
 fn set(fleet: &mut Fleet, name: &str, copies: u8) -> Result<AdminResponse, AdminRefusal> {
-    let change = ClassChange { copies: Some(copies), min_in_sync: None };
-    fleet.admin(AdminRequest::VolumeSet { name: name.into(), change })
+    fleet.admin(copies_request(name, copies))
 }
 
 /// Submits a request that may wait for a seal, and runs until it has succeeded.
-fn perform(fleet: &mut Fleet, request: AdminRequest) {
-    let token = fleet.submit(u128::MAX - fleet.log.len() as u128, request);
+fn perform(fleet: &mut Fleet, request: Request) {
+    let token = fleet.begin(u128::MAX - fleet.log.len() as u128, request);
     fleet.until("a response", 20, |fleet| fleet.admin_responses.contains_key(&token));
     fleet
         .admin_responses
@@ -26,13 +29,6 @@ fn perform(fleet: &mut Fleet, request: AdminRequest) {
 
 fn until_ready(fleet: &mut Fleet, name: &str) {
     fleet.until("ready", 20, |fleet| fleet.has_reached(name, WaitFor::Ready));
-}
-
-fn rollback() -> AdminRequest {
-    AdminRequest::VolumeRollback {
-        name: SnapshotName { volume: "v".into(), snapshot: "a".into() },
-        safety: Some(9),
-    }
 }
 
 /// Runs until every chunk of every branch has exactly `copies` members, all in sync.
@@ -60,16 +56,16 @@ fn volume_with_copies(nodes: u32, copies: u8) -> (Fleet, BranchId) {
 fn provisioning_works_without_one_of_three_nodes_and_heals_later() {
     for (node, marked_down) in [(1, false), (3, false), (1, true), (3, true)] {
         let (mut fleet, _) = Fleet::with_volume(3, 32);
-        perform(&mut fleet, snapshot_request("v", "a", 1));
+        perform(&mut fleet, snapshot_request("v", "a"));
         fleet.kill(node);
         if marked_down {
             fleet.kill_until_down(node, 10);
         }
-        let grow = AdminRequest::VolumeResize { name: "v".into(), size: 100 << 20, shrink: None };
+        let grow = resize_request("v", 100 << 20);
         for (name, request) in [
             ("new", create_request("new", 32 << 20, Some(24), 3)),
-            ("clone", clone_request(Some("a"), "clone", 2)),
-            ("v", rollback()),
+            ("clone", clone_request(Some("a"), "clone")),
+            ("v", safe_rollback_request("v", "a")),
             ("v", grow),
         ] {
             perform(&mut fleet, request);
@@ -88,7 +84,7 @@ fn a_volume_created_degraded_heals_onto_a_replacement_node() {
     fleet.kill_until_down(3, 10);
     let branch = fleet.ready("v", 32);
     fleet.add(4);
-    fleet.admin(AdminRequest::NodeDrain { node: "n3".into(), drain: true }).expect("the drain starts");
+    fleet.admin(drain_node_request(3, true)).expect("the drain starts");
     until_all_have(&mut fleet, 3);
     assert_eq!([3, 4].map(|n| fleet.replicas_on_node(branch, n)), [0, 2]);
 }
@@ -131,9 +127,9 @@ fn creation_does_not_wait_for_the_resyncs_of_other_volumes() {
 #[test]
 fn two_nodes_run_a_two_copy_volume_on_one_copy_with_a_warning() {
     let (mut fleet, branch) = volume_with_copies(2, 2);
-    let ok_to_stop = |fleet: &mut Fleet| match fleet.admin(AdminRequest::NodeOkToStop { node: "n1".into() }) {
-        Ok(AdminResponse::StopImpact(view)) => (view.losses.is_empty(), view.single_copy),
-        other => panic!("{other:?}"),
+    let ok_to_stop = |fleet: &mut Fleet| {
+        let check = fleet.check_stop(1);
+        (check.losses.is_empty(), check.single_copy)
     };
     assert_eq!(ok_to_stop(&mut fleet), (true, vec!["v".to_owned()]));
     fleet.guest(1, branch);
@@ -154,7 +150,7 @@ fn a_drain_moves_the_only_in_sync_copy_before_it_removes_it() {
     fleet.guest(1, branch);
     fleet.add(3);
     fleet.kill_until_down(2, 10);
-    fleet.admin(AdminRequest::NodeDrain { node: "n1".into(), drain: true }).expect("the drain starts");
+    fleet.admin(drain_node_request(1, true)).expect("the drain starts");
     fleet.run(Span::secs(20));
     assert_eq!(fleet.replicas_on_node(branch, 1), 2, "only one other copy is in sync");
     fleet.start(2);
@@ -165,8 +161,8 @@ fn a_drain_moves_the_only_in_sync_copy_before_it_removes_it() {
 fn the_number_of_copies_changes_for_attached_and_detached_volumes_and_their_older_branches() {
     for attached in [false, true] {
         let (mut fleet, _) = Fleet::with_volume(5, 100);
-        perform(&mut fleet, snapshot_request("v", "a", 1));
-        perform(&mut fleet, rollback());
+        perform(&mut fleet, snapshot_request("v", "a"));
+        perform(&mut fleet, safe_rollback_request("v", "a"));
         until_ready(&mut fleet, "v");
         let branch = proto::BranchId(fleet.show("v").branch);
         if attached {
@@ -204,8 +200,7 @@ fn a_higher_minimum_applies_once_every_chunk_meets_it() {
 #[test]
 fn a_session_that_missed_a_change_of_settings_is_notified_again() {
     let (mut fleet, branch) = Fleet::with_guest(3, 32);
-    let change = ClassChange { copies: None, min_in_sync: Some(3) };
-    perform(&mut fleet, AdminRequest::VolumeSet { name: "v".into(), change });
+    perform(&mut fleet, min_in_sync_request("v", 3));
     fleet.node_mut(1).inbox.clear();
     fleet.until("the session knows", 3, |fleet| {
         fleet.nodes[&NodeId(1)].sessions[&branch].settings.min_in_sync == 3
@@ -230,7 +225,7 @@ fn lowering_the_copies_keeps_a_replica_that_is_reachable() {
 #[test]
 fn a_parent_keeps_as_many_copies_as_its_clones_have() {
     let (mut fleet, _) = Fleet::with_volume(4, 32);
-    perform(&mut fleet, clone_request(None, "clone", 2));
+    perform(&mut fleet, clone_request(None, "clone"));
     until_ready(&mut fleet, "clone");
     let refusal =
         AdminRefusal::ClonesNeedCopies { name: "v".into(), copies: 2, clones: vec!["clone".into()] };
@@ -262,19 +257,7 @@ fn a_minimum_that_is_not_the_default_survives_a_change_of_copies() {
 }
 
 fn create_automatic(fleet: &mut Fleet, name: &str) {
-    let class = Class { automatic: true, ..Class::default() };
-    let chunk_shift = Some(24);
-    perform(
-        fleet,
-        AdminRequest::VolumeCreate {
-            name: name.into(),
-            size: 32 << 20,
-            chunk_shift,
-            class,
-            prefer: None,
-            config: Default::default(),
-        },
-    );
+    perform(fleet, create_request(name, 32 << 20, Some(24), 0));
     until_ready(fleet, name);
 }
 
@@ -282,9 +265,9 @@ fn create_automatic(fleet: &mut Fleet, name: &str) {
 fn automatic_copies_follow_the_nodes_up_to_three_for_all_branches() {
     let mut fleet = Fleet::new(1);
     create_automatic(&mut fleet, "v");
-    perform(&mut fleet, snapshot_request("v", "a", 1));
-    perform(&mut fleet, clone_request(Some("a"), "clone", 2));
-    perform(&mut fleet, rollback());
+    perform(&mut fleet, snapshot_request("v", "a"));
+    perform(&mut fleet, clone_request(Some("a"), "clone"));
+    perform(&mut fleet, safe_rollback_request("v", "a"));
     until_ready(&mut fleet, "v");
     assert!(fleet.status().checks.iter().any(|check| check.code == "VOLUME_NOT_REPLICATED"));
     for (node, copies, minimum) in [(2, 2, 1), (3, 3, 2), (4, 3, 2)] {
@@ -314,4 +297,29 @@ fn a_node_that_is_down_does_not_lower_the_automatic_copies() {
     fleet.kill_until_down(3, 10);
     create_automatic(&mut fleet, "v");
     assert_eq!((fleet.show("v").copies, fleet.show("v").min_in_force), (3, 2));
+}
+
+#[test]
+fn copy_counts_above_255_are_rejected_not_truncated() {
+    let mut fleet = Fleet::new(3);
+    let mut create = |copies, min_in_sync| {
+        let request = v1::CreateVolumeRequest {
+            name: "v".into(),
+            size: 1 << 20,
+            copies,
+            min_in_sync,
+            ..Default::default()
+        };
+        fleet.call(rpc::CreateVolume, request)
+    };
+    // The lowest bytes of these numbers would be valid.
+    let refusal = create(259, 0).unwrap_err();
+    assert_eq!(refusal.code(), ErrorCode::INVALID_COPIES);
+    assert_eq!(refusal.failure().message, "Invalid number of copies: 259");
+    assert_eq!(create(3, 258).unwrap_err().code(), ErrorCode::INVALID_MIN_IN_SYNC);
+    create(3, 2).unwrap();
+
+    let set = v1::SetVolumeRequest { name: "v".into(), copies: Some(257), ..Default::default() };
+    assert_eq!(fleet.call(rpc::SetVolume, set).unwrap_err().code(), ErrorCode::INVALID_COPIES);
+    assert_eq!(fleet.code(min_in_sync_request("v", 257)), Err(ErrorCode::INVALID_MIN_IN_SYNC));
 }

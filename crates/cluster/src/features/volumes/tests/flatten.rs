@@ -1,12 +1,14 @@
 //! Flatten jobs: preconditions, detaching from the parent, the job history, and delivery of the job to a
 //! session.
 
-use crate::testing::fleet::{Fleet, clone_request, snapshot_request};
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{cancel_request, clone_request, flatten_request, snapshot_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
+use crate::{AdminRefusal, AdminResponse, JobState, Op};
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse};
 use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
 use schema::refusal::ObjectKind;
+use schema::rpc;
 use schema::v1::WaitFor;
 
 const SIZE: u64 = 40 * MIB;
@@ -123,18 +125,18 @@ fn the_job_history_is_bounded() {
 #[test]
 fn a_flatten_job_reaches_a_new_or_an_existing_session() {
     let (mut fleet, _) = Fleet::with_volume(3, 40);
-    let token = fleet.submit(900, clone_request(None, "c", 5));
+    let token = fleet.begin(900, clone_request(None, "c"));
     fleet.run(Span::secs(2));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
     fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
     let branch = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
     fleet.run(Span::secs(5));
     assert!(fleet.state.branches()[&branch].session.is_none(), "the clone has no session");
-    fleet.submit(901, snapshot_request("c", "x", 6));
+    fleet.begin(901, snapshot_request("c", "x"));
     fleet.run(Span::secs(1));
     fleet.job_blocker = Some(JobBlocker::Snapshot { generation: Generation(1) });
-    let flatten = AdminRequest::VolumeFlatten { name: "c".into() };
-    assert_eq!(fleet.admin(flatten.clone()), Ok(AdminResponse::JobStarted { job: JobId(1) }));
+    let flatten = flatten_request("c");
+    assert_eq!(message_of(rpc::FlattenVolume, fleet.admin(flatten.clone())).id, 1);
     assert_eq!(fleet.job_states(), [("running".to_owned(), "waiting for a session".to_owned())]);
     fleet.until("session opened", 10, |fleet| fleet.state.branches()[&branch].session.is_some());
     fleet.run(Span::secs(2));
@@ -142,11 +144,11 @@ fn a_flatten_job_reaches_a_new_or_an_existing_session() {
     assert_eq!(job_state, "running");
     assert!(reason.contains("c@x") && reason.contains("delete"), "{reason}");
     // A guest attaches. The job update is lost, and is sent again because heartbeats do not mention the job.
-    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.admin(cancel_request(JobId(1))).expect("the job is running");
     fleet.guest(1, branch);
     fleet.updates_lost = true;
     fleet.job_blocker = None;
-    assert_eq!(fleet.admin(flatten), Ok(AdminResponse::JobStarted { job: JobId(2) }));
+    assert_eq!(message_of(rpc::FlattenVolume, fleet.admin(flatten)).id, 2);
     fleet.run(Span::secs(3));
     assert!(fleet.state.branches()[&branch].parent_linked);
     fleet.updates_lost = false;

@@ -1,6 +1,8 @@
 //! Rewind histories and the trash give way on a full drive, but only if that helps.
 
-use crate::testing::fleet::{Fleet, Purpose, delete_request, drive};
+use crate::features::volumes;
+use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::testing::requests::delete_request;
 use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
@@ -59,7 +61,7 @@ impl Site {
     }
 
     fn trash(&self) -> Vec<String> {
-        self.fleet.state.trash_views().into_iter().map(|view| view.name).collect()
+        volumes::trash_views(&self.fleet.state).into_iter().map(|view| view.name).collect()
     }
 
     /// Returns the generations of a volume's points.

@@ -3,13 +3,14 @@
 //!
 //! See `docs/internals/consistency.md#resizing`.
 
-use crate::core::calls::admin::ShrinkOptions;
-use crate::testing::fleet::{Fleet, snapshot_request};
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{resize_request, shrink_request, snapshot_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
+use crate::{AdminRefusal, AdminResponse, JobState, Op};
 use errors::ErrorCode;
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind};
 use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, Span, VolumeId};
+use schema::rpc;
 
 const SIZE: u64 = 40 * MIB;
 const SMALLER: u64 = 10 * MIB;
@@ -213,12 +214,15 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
 #[test]
 fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    let resize = |mib: u64, shrink| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink };
-    let without = fleet.admin(resize(10, None)).expect_err("shrinking must be requested explicitly");
+    let start = |fleet: &mut Fleet, discard| {
+        let resized = message_of(rpc::ResizeVolume, fleet.admin(shrink_request("v", 10 << 20, discard)));
+        JobId(resized.job.expect("a job starts").id)
+    };
+    let without =
+        fleet.admin(resize_request("v", 10 << 20)).expect_err("shrinking must be requested explicitly");
     assert_eq!((without.code(), without.failure().fix.contains("--shrink")), (ErrorCode::WOULD_SHRINK, true));
     fleet.written = Some(99);
-    let kept = Some(ShrinkOptions { discard: false });
-    assert_eq!(fleet.admin(resize(10, kept)), Ok(AdminResponse::JobStarted { job: JOB }));
+    assert_eq!(start(&mut fleet, false), JOB);
     fleet.until("the job completes", 10, |fleet| fleet.state.running_job(branch).is_none());
     let (job_state, reason) = fleet.job_states().remove(0);
     assert_eq!(job_state, "failed");
@@ -226,12 +230,11 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     fleet.settle(20);
     fleet.written = None;
     fleet.job_blocker = Some(JobBlocker::NoSpace);
-    let all = Some(ShrinkOptions { discard: true });
-    assert_eq!(fleet.admin(resize(10, all)), Ok(AdminResponse::JobStarted { job: JobId(2) }));
+    assert_eq!(start(&mut fleet, true), JobId(2));
     fleet.run(Span::secs(3));
     assert!(fleet.job_states().pop().expect("the job is running").1.contains("out of space"));
-    let create = snapshot_request("v", "x", 6);
-    let token = fleet.submit(900, create);
+    let create = snapshot_request("v", "x");
+    let token = fleet.begin(900, create);
     fleet.run(Span::secs(1));
     assert_eq!(fleet.admin_responses[&token], Some(Err(job_in_progress(2))));
     fleet.change_leader();
@@ -240,7 +243,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     assert_eq!(fleet.job_states().pop(), Some(("done".into(), String::new())));
     fleet.settle(20);
     // Growing again reuses the existing chunks.
-    assert_eq!(fleet.admin(resize(40, None)), Ok(AdminResponse::Done));
+    assert_eq!(fleet.admin(resize_request("v", 40 << 20)), DONE);
     fleet.guest(1, branch);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.nodes[&NodeId(1)].sessions[&branch].size, 40 << 20);

@@ -3,9 +3,11 @@
 //! The totals must be exact, or state what is missing, when messages are lost, duplicated or delayed and when
 //! the volume changes meanwhile. The tests respond to the orders themselves, with synthetic usage figures.
 
-use crate::core::calls::admin::SnapshotName;
-use crate::testing::fleet::{Fleet, Purpose, clone_request, delete_request, drive, snapshot_request};
-use crate::{AdminRefusal, AdminRequest, AdminResponse};
+use crate::AdminRefusal;
+use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::testing::requests::{
+    clone_request, delete_request, delete_snapshot_request, rollback_request, snapshot_request,
+};
 use proptest::prelude::*;
 use proto::control::MetaRequest;
 use proto::limits::EXTENT;
@@ -20,24 +22,13 @@ const REQUEST: u128 = 0xabc;
 /// Five chunks of 16 MiB.
 const VOLUME_MIB: u64 = 80;
 
-/// Starts the measurement with id `request`, or polls it if it is already running.
-fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<v1::VolumeSpace, AdminRefusal> {
-    let order = AdminRequest::VolumeSpace { name: name.into(), request: RequestId(request) };
-    fleet.admin(order).map(|response| match response {
-        AdminResponse::Space(view) => *view,
-        other => panic!("{other:?}"),
-    })
-}
-
 fn snapshot(fleet: &mut Fleet, volume: &str, name: &str) {
-    let id = name.bytes().fold(1, |id, b| id * 31 + u128::from(b));
-    let order = snapshot_request(volume, name, id);
+    let order = snapshot_request(volume, name);
     fleet.admin(order).expect("a detached volume is sealed at once");
 }
 
 fn delete_snapshot(fleet: &mut Fleet, volume: &str, name: &str) {
-    let name = SnapshotName { volume: volume.into(), snapshot: name.into() };
-    fleet.admin(AdminRequest::SnapshotDelete { name }).expect("the object exists");
+    fleet.admin(delete_snapshot_request(volume, name)).expect("the object exists");
 }
 
 /// Returns synthetic usage for a replica. Only the reclaimable space differs between the drives of a chunk.
@@ -83,7 +74,7 @@ fn respond_to_all(fleet: &mut Fleet) {
 /// Responds to all orders, and returns the result of the measurement with id `request`.
 fn finish(fleet: &mut Fleet, name: &str, request: u128) -> v1::VolumeSpace {
     respond_to_all(fleet);
-    space(fleet, name, request).expect("the measurement succeeds")
+    fleet.measure(name, request).expect("the measurement succeeds")
 }
 
 /// Computes the expected totals directly from the state.
@@ -159,7 +150,7 @@ fn assert_totals(mut found: v1::VolumeSpace, expected: &v1::VolumeSpace) {
 fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
     let (mut fleet, branch) = Fleet::with_volume(4, VOLUME_MIB);
     snapshot(&mut fleet, "v", "a");
-    let first = space(&mut fleet, "v", REQUEST).unwrap();
+    let first = fleet.measure("v", REQUEST).unwrap();
     assert!(!first.finished && first.chunks == 5 && first.chunks_done == 0);
     let mut all = BTreeSet::new();
     let mut views = BTreeSet::new();
@@ -182,7 +173,7 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
 #[test]
 fn a_lost_order_is_resent_and_a_duplicate_result_counts_once() {
     let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     let lost = std::mem::take(&mut fleet.measures);
     fleet.run(Span::millis(1500));
     assert!(fleet.measures.is_empty(), "not at once");
@@ -194,13 +185,13 @@ fn a_lost_order_is_resent_and_a_duplicate_result_counts_once() {
     }
     let found = finish(&mut fleet, "v", REQUEST);
     assert_totals(found.clone(), &expected(&fleet, "v"));
-    assert_eq!(space(&mut fleet, "v", REQUEST).unwrap(), found, "polling again returns the same result");
+    assert_eq!(fleet.measure("v", REQUEST).unwrap(), found, "polling again returns the same result");
 }
 
 #[test]
 fn a_result_for_another_node_part_or_request_is_ignored() {
     let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     let (node, order) = fleet.measures[0].clone();
     let mut wrong = count(&order);
     wrong.id.part += 1;
@@ -217,7 +208,7 @@ fn a_result_for_another_node_part_or_request_is_ignored() {
 #[test]
 fn an_unresponsive_node_times_out_and_its_replicas_are_reported_missing() {
     let (mut fleet, branch) = Fleet::with_volume(4, VOLUME_MIB);
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     for secs in (0..).step_by(5) {
         assert!(secs < 70, "the measurement must finish");
         for (node, order) in std::mem::take(&mut fleet.measures) {
@@ -225,12 +216,12 @@ fn an_unresponsive_node_times_out_and_its_replicas_are_reported_missing() {
                 respond(&mut fleet, node, count(&order));
             }
         }
-        if space(&mut fleet, "v", REQUEST).unwrap().finished {
+        if fleet.measure("v", REQUEST).unwrap().finished {
             break;
         }
         fleet.run(Span::secs(5));
     }
-    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let found = fleet.measure("v", REQUEST).unwrap();
     let on = fleet.replicas_on_node(branch, 1) as u64;
     assert!(on > 0 && found.replicas_missing == on && found.replicas == 15 - on, "{found:?}");
     assert!(found.chunks_missing > 0 && found.chunks_missing <= on);
@@ -242,7 +233,7 @@ fn a_measurement_skips_nodes_that_are_down_or_go_down() {
     fleet.resync_stalled = true;
     fleet.kill_until_down(1, 10);
     let on = [1, 2].map(|n| fleet.replicas_on_node(branch, n) as u64);
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     assert!(fleet.measures.iter().all(|(n, _)| *n != NodeId(1)));
     fleet.kill(2);
     for (node, order) in std::mem::take(&mut fleet.measures) {
@@ -252,10 +243,10 @@ fn a_measurement_skips_nodes_that_are_down_or_go_down() {
     }
     fleet.until("the other one is down", 10, |fleet| fleet.state.node_down(NodeId(2)));
     fleet.run(Span::millis(300));
-    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let found = fleet.measure("v", REQUEST).unwrap();
     assert!(found.finished && found.replicas_missing == on[0] + on[1], "{on:?} {found:?}");
     // The next measurement covers all chunks with the remaining replicas.
-    space(&mut fleet, "v", 2).unwrap();
+    fleet.measure("v", 2).unwrap();
     let found = finish(&mut fleet, "v", 2);
     assert_eq!((found.finished, found.chunks_missing, found.replicas_missing), (true, 0, on[0] + on[1]));
 }
@@ -263,7 +254,7 @@ fn a_measurement_skips_nodes_that_are_down_or_go_down() {
 #[test]
 fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
     let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     let old = std::mem::take(&mut fleet.measures);
     fleet.change_leader();
     // Advance the log index, as a new leader's first entry does.
@@ -271,7 +262,7 @@ fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
     for (node, order) in &old {
         respond(&mut fleet, *node, count(order));
     }
-    let begun = space(&mut fleet, "v", REQUEST).unwrap();
+    let begun = fleet.measure("v", REQUEST).unwrap();
     assert!(!begun.finished && begun.chunks_done == 0);
     let orders = fleet.measures.clone();
     assert_eq!(orders.len(), old.len());
@@ -279,10 +270,7 @@ fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
         respond(&mut fleet, *node, count(order));
     }
     fleet.run(Span::millis(300));
-    assert!(
-        !space(&mut fleet, "v", REQUEST).unwrap().finished,
-        "results for the previous leader do not count"
-    );
+    assert!(!fleet.measure("v", REQUEST).unwrap().finished, "results for the previous leader do not count");
     assert_totals(finish(&mut fleet, "v", REQUEST), &expected(&fleet, "v"));
 }
 
@@ -290,8 +278,8 @@ fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
 fn a_missing_or_deleted_volume_is_not_found() {
     let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     let none = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "w".into() };
-    assert_eq!(space(&mut fleet, "w", REQUEST), Err(none));
-    space(&mut fleet, "v", REQUEST).unwrap();
+    assert_eq!(fleet.measure("w", REQUEST), Err(none));
+    fleet.measure("v", REQUEST).unwrap();
     let orders = std::mem::take(&mut fleet.measures);
     let delete = delete_request("v", true, false);
     fleet.admin(delete).unwrap();
@@ -301,19 +289,19 @@ fn a_missing_or_deleted_volume_is_not_found() {
     fleet.run(Span::secs(3));
     assert!(fleet.measures.is_empty(), "no orders are sent for a deleted volume");
     let none = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "v".into() };
-    assert_eq!(space(&mut fleet, "v", REQUEST), Err(none));
+    assert_eq!(fleet.measure("v", REQUEST), Err(none));
 }
 
 #[test]
 fn creating_or_deleting_a_snapshot_restarts_the_measurement() {
     let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     snapshot(&mut fleet, "v", "a");
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     snapshot(&mut fleet, "v", "b");
     let found = finish(&mut fleet, "v", REQUEST);
     assert_eq!(found.snapshots.iter().map(|v| &*v.name).collect::<Vec<_>>(), ["a", "b"]);
     assert_totals(found, &v1::VolumeSpace { restarts: 1, ..expected(&fleet, "v") });
-    space(&mut fleet, "v", 2).unwrap();
+    fleet.measure("v", 2).unwrap();
     delete_snapshot(&mut fleet, "v", "a");
     let found = finish(&mut fleet, "v", 2);
     assert_eq!(found.snapshots.len(), 1);
@@ -325,16 +313,15 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     let (mut fleet, first) = Fleet::with_volume(4, VOLUME_MIB);
     snapshot(&mut fleet, "v", "a");
     snapshot(&mut fleet, "v", "b");
-    let name = SnapshotName { volume: "v".into(), snapshot: "a".into() };
-    fleet.submit(901, AdminRequest::VolumeRollback { name, safety: None });
+    fleet.begin(901, rollback_request("v", "a"));
     fleet.until("rolled back", 20, |fleet| {
         fleet.state.volume_named("v").is_some_and(|(_, v)| v.branch != first)
     });
-    let clone = clone_request(Some("b"), "c", 9);
-    fleet.submit(902, clone);
+    let clone = clone_request(Some("b"), "c");
+    fleet.begin(902, clone);
     fleet.until("cloned", 20, |fleet| fleet.state.volume_named("c").is_some());
     fleet.settle(30);
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     let found = finish(&mut fleet, "v", REQUEST);
     let mut wanted = expected(&fleet, "v");
     assert_eq!((wanted.chunks, wanted.snapshots.len()), (10, 2));
@@ -345,7 +332,7 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     wanted.snapshots[1].freed_by_delete = 0;
     assert_totals(found, &wanted);
     // Data that the clone inherits does not count toward the clone.
-    space(&mut fleet, "c", 2).unwrap();
+    fleet.measure("c", 2).unwrap();
     let found = finish(&mut fleet, "c", 2);
     assert_totals(found, &v1::VolumeSpace { parent: "v@b".into(), ..expected(&fleet, "c") });
 }
@@ -354,24 +341,24 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
 fn concurrent_measurements_are_limited_and_abandoned_ones_expire() {
     let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     for request in 1..=8 {
-        assert!(!space(&mut fleet, "v", request).unwrap().waiting);
+        assert!(!fleet.measure("v", request).unwrap().waiting);
     }
-    assert!(space(&mut fleet, "v", 9).unwrap().waiting);
+    assert!(fleet.measure("v", 9).unwrap().waiting);
     respond_to_all(&mut fleet);
     assert!(
-        space(&mut fleet, "v", 9).unwrap().waiting,
+        fleet.measure("v", 9).unwrap().waiting,
         "a finished measurement keeps its slot until it is polled"
     );
-    assert!(space(&mut fleet, "v", 3).unwrap().finished);
-    assert!(!space(&mut fleet, "v", 9).unwrap().waiting);
-    assert!(space(&mut fleet, "v", 10).unwrap().waiting);
+    assert!(fleet.measure("v", 3).unwrap().finished);
+    assert!(!fleet.measure("v", 9).unwrap().waiting);
+    assert!(fleet.measure("v", 10).unwrap().waiting);
     fleet.measures.clear();
     fleet.run(Span::secs(11));
     fleet.measures.clear();
     fleet.run(Span::secs(11));
     assert!(fleet.measures.is_empty(), "abandoned measurements send no orders");
     for request in 11..=18 {
-        assert!(!space(&mut fleet, "v", request).unwrap().waiting);
+        assert!(!fleet.measure("v", request).unwrap().waiting);
     }
 }
 
@@ -404,7 +391,7 @@ proptest! {
     #[test]
     fn totals_are_exact_or_report_the_missing_replicas(steps in prop::collection::vec(step(), 0..30)) {
         let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
-        space(&mut fleet, "v", REQUEST).unwrap();
+        fleet.measure("v", REQUEST).unwrap();
         let mut snapshots = 0;
         let mut partly = false;
         for step in steps {
@@ -426,18 +413,18 @@ proptest! {
                     snapshots += 1;
                     snapshot(&mut fleet, "v", &format!("s{snapshots}"));
                 }
-                Step::Poll => drop(space(&mut fleet, "v", REQUEST).unwrap()),
+                Step::Poll => drop(fleet.measure("v", REQUEST).unwrap()),
             }
         }
         for round in 0.. {
             prop_assert!(round < 20, "the measurement must finish");
             respond_to_pending(&mut fleet);
             fleet.run(Span::secs(2));
-            if space(&mut fleet, "v", REQUEST).unwrap().finished {
+            if fleet.measure("v", REQUEST).unwrap().finished {
                 break;
             }
         }
-        let found = space(&mut fleet, "v", REQUEST).unwrap();
+        let found = fleet.measure("v", REQUEST).unwrap();
         let wanted = expected(&fleet, "v");
         prop_assert_eq!(found.replicas + found.replicas_missing, 15);
         prop_assert!(partly || found.replicas_missing == 0 && found.chunks_missing == 0);
@@ -453,7 +440,7 @@ fn a_large_volume_is_measured_in_batches() {
     let mut fleet = Fleet::new(3);
     // 1,200 chunks of 16 MiB exceed one batch of 1,024.
     fleet.ready("v", 1200 * 16);
-    space(&mut fleet, "v", REQUEST).unwrap();
+    fleet.measure("v", REQUEST).unwrap();
     let most = |fleet: &Fleet| fleet.measures.iter().map(|(_, o)| o.replicas.len()).max();
     assert_eq!(most(&fleet), Some(1024));
     let parts: BTreeSet<u32> = fleet.measures.iter().map(|(_, o)| o.id.part).collect();
@@ -461,6 +448,6 @@ fn a_large_volume_is_measured_in_batches() {
     respond_to_pending(&mut fleet);
     assert_eq!(most(&fleet), Some(176));
     assert_eq!(fleet.measures[0].1.replicas[0].chunk, ChunkIndex(1024));
-    assert_eq!(space(&mut fleet, "v", REQUEST).unwrap().chunks_done, 1024);
+    assert_eq!(fleet.measure("v", REQUEST).unwrap().chunks_done, 1024);
     assert_totals(finish(&mut fleet, "v", REQUEST), &expected(&fleet, "v"));
 }

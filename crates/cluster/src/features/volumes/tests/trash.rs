@@ -2,13 +2,16 @@
 //!
 //! The tests check exact responses, also to duplicate and delayed commands, and then the leader's part.
 
-use crate::testing::fleet::{Fleet, clone_request, delete_request};
+use crate::features::access;
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{clone_request, delete_request, purge_request, restore_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminRequest, AdminResponse, Op, Response, Setting};
+use crate::{AdminRefusal, AdminResponse, Op, Response, Setting};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{Generation, Span, VolumeId};
 use schema::refusal::ObjectKind;
+use schema::rpc;
 use schema::v1::WaitFor;
 
 const SIZE: u64 = 40 * MIB;
@@ -160,12 +163,8 @@ fn a_trashed_volume_expires_only_after_its_retention_time() {
 // The following tests mostly go through the leader service.
 
 /// Returns whether a successful delete moved the volume to the trash instead of erasing it.
-fn is_trashed(response: Result<AdminResponse, AdminRefusal>) -> bool {
-    match response.expect("deleted") {
-        AdminResponse::Trashed { .. } => true,
-        AdminResponse::Done => false,
-        other => panic!("{other:?}"),
-    }
+fn is_trashed(response: AdminResult) -> bool {
+    message_of(rpc::DeleteVolume, response).retained_until_ms.is_some()
 }
 
 #[test]
@@ -176,8 +175,7 @@ fn the_leader_purges_expired_volumes_even_while_nodes_are_down() {
     fleet.settle(10);
     fleet.kill(2);
     assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
-    let wait = AdminRequest::VolumeWait { name: "v".into(), state: WaitFor::Deleted };
-    assert_eq!(fleet.admin(wait), Ok(AdminResponse::ConditionMet(true)));
+    assert_eq!(fleet.wait_ends("v", WaitFor::Deleted), Ok(true));
     fleet.run(Span::secs(25));
     assert!(fleet.state.branches().contains_key(&branch));
     fleet.run(Span::secs(10));
@@ -193,10 +191,7 @@ fn the_leader_purges_expired_volumes_even_while_nodes_are_down() {
 #[test]
 fn orphans_are_listed_by_drive() {
     let mut fleet = Fleet::new(3);
-    let orphans = |fleet: &mut Fleet| match fleet.admin(AdminRequest::OrphanList) {
-        Ok(AdminResponse::Orphans(all)) => all,
-        other => panic!("{other:?}"),
-    };
+    let orphans = |fleet: &mut Fleet| fleet.read(rpc::ListOrphans).drives;
     fleet.ready("v", 60);
     fleet.kill(2);
     fleet.run(Span::secs(5));
@@ -238,13 +233,13 @@ fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
     fleet.set("trash", "10s");
     fleet.ready("v", 20);
     fleet.settle(10);
-    let order = clone_request(None, "c", 1);
+    let order = clone_request(None, "c");
     fleet.admin(order).expect("cloned");
     fleet.settle(10);
     assert_eq!(fleet.admin(delete_request("v", false, false)).unwrap_err().code(), ErrorCode::HAS_CLONES);
     assert!(is_trashed(fleet.admin(delete_request("v", false, true))));
     fleet.run(Span::secs(60));
-    let Ok(AdminResponse::Trash(list)) = fleet.admin(AdminRequest::TrashList) else { panic!("no list") };
+    let list = fleet.read(rpc::ListTrash).volumes;
     assert_eq!((list.len(), list[0].name.as_str(), &list[0].clones[..]), (1, "v", &["c".to_owned()][..]));
     assert!(!is_trashed(fleet.admin(delete_request("c", true, false))));
     fleet.until("erased", 10, |fleet| fleet.state.branches().is_empty());
@@ -254,29 +249,22 @@ fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
 fn a_name_selects_the_last_deleted_volume_and_an_id_selects_any() {
     let mut fleet = Fleet::new(3);
     let mut ids = Vec::new();
-    let restore = |name: &str, to: Option<&str>| AdminRequest::VolumeRestore {
-        name: name.into(),
-        to: to.map(Into::into),
-    };
     for _ in 0..3 {
         fleet.ready("v", 20);
         ids.push(fleet.state.volume_named("v").expect("creation succeeds").0);
         assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
         fleet.run(Span::secs(1));
     }
-    fleet.admin(restore(&ids[0].to_string(), Some("first"))).expect("by its id");
-    fleet.admin(restore("v", None)).expect("the name selects the last deleted volume");
+    fleet.admin(restore_request(&ids[0].to_string(), Some("first"))).expect("by its id");
+    fleet.admin(restore_request("v", None)).expect("the name selects the last deleted volume");
     assert_eq!(fleet.state.volume_named("first").map(|v| v.0), Some(ids[0]));
     assert_eq!(fleet.state.volume_named("v").map(|v| v.0), Some(ids[2]));
-    let taken = fleet.admin(restore("v", None)).unwrap_err();
+    let taken = fleet.admin(restore_request("v", None)).unwrap_err();
     assert_eq!(taken.code(), ErrorCode::TRASHED_NAME_IN_USE);
     assert_eq!(taken.failure().fix, format!("blockctl volume undelete {} --as v-restored", ids[1]));
-    fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).expect("in the trash");
-    assert_eq!(
-        fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).unwrap_err().code(),
-        ErrorCode::NOT_FOUND
-    );
-    let Ok(AdminResponse::Volumes(all)) = fleet.admin(AdminRequest::VolumeList) else { panic!("no list") };
+    fleet.admin(purge_request("v")).expect("in the trash");
+    assert_eq!(fleet.admin(purge_request("v")).unwrap_err().code(), ErrorCode::NOT_FOUND);
+    let all = fleet.read(rpc::ListVolumes).volumes;
     assert_eq!(all.len(), 2, "trashed volumes are not listed");
 }
 
@@ -291,7 +279,7 @@ fn a_name_that_is_also_another_volumes_id_is_ambiguous() {
     for volume in ["web", &name] {
         assert!(is_trashed(fleet.admin(delete_request(volume, false, false))));
     }
-    let purge = |fleet: &mut Fleet, name: &str| fleet.admin(AdminRequest::VolumePurge { name: name.into() });
+    let purge = |fleet: &mut Fleet, name: &str| fleet.admin(purge_request(name));
     let twice = purge(&mut fleet, &name).unwrap_err();
     assert_eq!((twice.code(), fleet.state.trash().len()), (ErrorCode::AMBIGUOUS_IN_TRASH, 2));
     purge(&mut fleet, &format!("@{name}")).expect("a leading @ selects the id");
@@ -356,5 +344,5 @@ fn grants_are_suspended_in_the_trash_and_survive_a_new_certificate() {
         let users = world.state.access_list().users;
         assert_eq!(users[0].grants.iter().map(|grant| grant.name.as_str()).collect::<String>(), granted);
     }
-    assert_eq!(world.state.grants_for(volume), []);
+    assert_eq!(access::grants_for(&world.state, volume), []);
 }

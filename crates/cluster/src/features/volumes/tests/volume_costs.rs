@@ -1,15 +1,16 @@
 //! The work of the leader and the Raft entries for each operation on a volume, by the volume's size.
 
-use crate::core::calls::admin::SnapshotName;
-use crate::testing::fleet::{
-    Fleet, Purpose, clone_request, create_request, delete_request, drive, snapshot_request,
+use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::testing::requests::{
+    clone_request, create_request, delete_request, resize_request, rollback_request, snapshot_request,
 };
-use crate::{AdminRequest, MetaState, Op, ServiceEffect, ServiceEvent, Token};
+use crate::{MetaState, Op, Request, ServiceEffect, ServiceEvent, Token};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::space::{MeasureResult, UsageTotals};
 use proto::work::{Unit, Work};
-use proto::{MountId, NodeId, RequestId, Span};
+use proto::{MountId, NodeId, Span};
 use schema::v1::WaitFor;
+use schema::{rpc, v1};
 
 const SIZES: [u64; 3] = [24 << 30, 1536 << 30, 16 << 40];
 
@@ -30,7 +31,7 @@ fn bounded(fleet: &mut Fleet, name: &str, operation: impl FnOnce(&mut Fleet)) ->
     fleet.log.len() as u64
 }
 
-fn provision(fleet: &mut Fleet, name: &str, request: AdminRequest) {
+fn provision(fleet: &mut Fleet, name: &str, request: Request) {
     fleet.admin_delayed(request).expect("the request is valid");
     fleet.until("ready", 30, |fleet| fleet.has_reached(name, WaitFor::Ready));
     fleet.settle(20);
@@ -49,12 +50,11 @@ fn creating_cloning_and_rolling_back_take_a_command_per_window() {
         let most = (size >> 38) + 20;
         let create = create_request("v", size, None, 3);
         assert!(bounded(&mut fleet, "create", |fleet| provision(fleet, "v", create)) <= most);
-        fleet.admin_delayed(snapshot_request("v", "s", 1)).expect("the volume is ready");
+        fleet.admin_delayed(snapshot_request("v", "s")).expect("the volume is ready");
         fleet.settle(20);
-        let clone = clone_request(Some("s"), "c", 2);
+        let clone = clone_request(Some("s"), "c");
         assert!(bounded(&mut fleet, "clone", |fleet| provision(fleet, "c", clone)) <= most);
-        let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
-        let rollback = AdminRequest::VolumeRollback { name, safety: None };
+        let rollback = rollback_request("v", "s");
         assert!(bounded(&mut fleet, "rollback", |fleet| provision(fleet, "v", rollback)) <= most);
     }
 }
@@ -63,22 +63,20 @@ fn creating_cloning_and_rolling_back_take_a_command_per_window() {
 fn growing_attaching_showing_and_deleting_take_bounded_steps() {
     for size in SIZES {
         let mut fleet = with_volume(7, 1 << 30);
-        let grow = AdminRequest::VolumeResize { name: "v".into(), size, shrink: None };
+        let grow = resize_request("v", size);
         bounded(&mut fleet, "grow", |fleet| provision(fleet, "v", grow));
         let branch = fleet.state.volume_named("v").expect("it was created").1.branch;
         bounded(&mut fleet, "attach", |fleet| fleet.guest(1, branch));
-        let show = AdminRequest::VolumeShow { name: "v".into() };
-        bounded(&mut fleet, "show", |fleet| assert!(fleet.admin(show).is_ok()));
+        bounded(&mut fleet, "show", |fleet| assert_eq!(fleet.show("v").size, size));
         assert!(fleet.longest_step < 500);
-        let delete = AdminRequest::VolumeDelete {
+        let delete = v1::DeleteVolumeRequest {
             name: "v".into(),
-            force: Some("test".into()),
-            with_snapshots: false,
-            skip_trash: true,
-            allow_clones: false,
+            force: "test".into(),
+            now: true,
+            ..Default::default()
         };
         bounded(&mut fleet, "delete", |fleet| {
-            fleet.admin_delayed(delete).expect("it is forced");
+            fleet.admin_delayed(Request::new(rpc::DeleteVolume, delete)).expect("it is forced");
             fleet.until("erased", 30, |fleet| (1..=7).all(|n| fleet.state.garbage_count(drive(n)) == 0));
         });
         assert_eq!(fleet.nodes.values().map(|node| node.erased as u64).sum::<u64>(), 3 * (size >> 28));
@@ -183,7 +181,7 @@ fn moving_a_drive_visits_runs_and_not_chunks() {
 #[test]
 fn an_empty_volume_is_measured_in_few_batches() {
     let mut fleet = with_volume(3, SIZES[1]);
-    fleet.admin(AdminRequest::VolumeSpace { name: "v".into(), request: RequestId(1) }).expect("it exists");
+    fleet.measure("v", 1).expect("it exists");
     let mut replicas = 0;
     while let Some((node, order)) = fleet.measures.pop() {
         assert!(order.id.part <= 7);

@@ -2,13 +2,14 @@
 //!
 //! Retention is measured in the cluster's uptime (`core/clock/`), so a wrong wall clock cannot shorten it.
 
-mod commands;
+pub(super) mod calls;
+pub(super) mod commands;
 
 use crate::core::branches::rows::Trashed;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::command::Op;
-use crate::service::Service;
-use crate::state::MetaState;
+use crate::features::backups;
+use crate::registry::Context;
 use proto::{LogIndex, Span, Time, VolumeId};
 
 /// The delay before a purge that had no effect is proposed again.
@@ -19,39 +20,38 @@ const SWEEP_INTERVAL: Span = Span::millis(20);
 
 /// Decides when the trash is checked next: after any command, or at `next`.
 #[derive(Debug, Default)]
-pub(crate) struct TrashTimer {
+pub(super) struct TrashTimer {
     seen: LogIndex,
     next: Time,
 }
 
 impl TrashTimer {
-    pub(crate) fn next_wake(&self) -> Time {
+    pub fn next_wake(&self) -> Time {
         self.next
     }
-}
 
-impl Service {
     /// Proposes purging each volume whose retention has expired and that has no clones, and sweeping erased branches.
-    pub(crate) fn maintain_trash(&mut self, state: &MetaState) {
-        if self.trash_timer.seen == state.applied() && self.now < self.trash_timer.next {
+    pub fn maintain(&mut self, cx: &mut Context) {
+        let state = cx.state;
+        if self.seen == state.applied() && cx.core.now < self.next {
             return;
         }
-        self.trash_timer.seen = state.applied();
-        let uptime_ms = self.uptime_ms();
+        self.seen = state.applied();
+        let uptime_ms = cx.core.uptime_ms();
         let next = state.trash().values().map(|t| t.until_uptime_ms).filter(|until| *until > uptime_ms).min();
-        self.trash_timer.next = next.map_or(Time::NEVER, |until| self.now + Span::millis(until - uptime_ms));
+        self.next = next.map_or(Time::NEVER, |until| cx.core.now + Span::millis(until - uptime_ms));
         let is_retained = |id: VolumeId, t: &Trashed| {
-            t.until_uptime_ms > uptime_ms || state.has_frozen(id) || state.is_paused()
+            t.until_uptime_ms > uptime_ms || state.has_frozen(id) || backups::is_paused(state)
         };
         let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
         let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
         for volume in expired {
-            self.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
-            self.trash_timer.next = self.trash_timer.next.min(self.now + PURGE_RETRY);
+            cx.core.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
+            self.next = self.next.min(cx.core.now + PURGE_RETRY);
         }
         if let Some((branch, step)) = state.next_unswept() {
-            self.propose_internal(ProposalKey::Sweep, Op::Sweep { branch, step });
-            self.trash_timer.next = self.trash_timer.next.min(self.now + SWEEP_INTERVAL);
+            cx.core.propose_internal(ProposalKey::Sweep, Op::Sweep { branch, step });
+            self.next = self.next.min(cx.core.now + SWEEP_INTERVAL);
         }
     }
 }

@@ -6,7 +6,8 @@
 use super::{CLUSTER, DRIVE_SIZE, drive_of};
 use cluster::core::commands::command::{Plan, SnapshotItem};
 use cluster::{
-    Branch, Class, Command, MetaState, Op, Phase, Response, Service, ServiceEffect, ServiceEvent, Token,
+    Branch, Class, Command, Inputs, MetaState, Op, Phase, Request, Response, Service, ServiceEffect,
+    ServiceEvent, Token,
 };
 use proto::control::health::Stall;
 use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, WatchUpdate};
@@ -14,6 +15,7 @@ use proto::{
     BranchId, ChunkIndex, Configuration, Epoch, Geometry, LogIndex, Member, MemberState, NodeId, Time,
     VolumeId,
 };
+use schema::calls::Method;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Test volumes have chunks of 16 MiB.
@@ -149,9 +151,11 @@ impl Metad {
     }
 
     /// Sends an administrative request to the leader, and panics if it is refused.
-    pub fn admin(&mut self, request: cluster::AdminRequest) -> cluster::AdminResponse {
-        self.handle(ServiceEvent::Admin { token: Token(0), id: None, request });
-        self.admin_response.take().unwrap()
+    pub fn call<M: Method>(&mut self, method: M, message: M::Request) -> M::Response {
+        let request = Box::new(Request::new(method, message));
+        let inputs = Inputs::default();
+        self.handle(ServiceEvent::Call { token: Token(0), request, dry_run: None, inputs });
+        self.admin_response.take().unwrap().message(method).unwrap()
     }
 
     pub fn add_drive(&mut self, node: u32) {

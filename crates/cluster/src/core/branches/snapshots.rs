@@ -1,0 +1,176 @@
+//! Looks up and removes the rows of sealed generations: named snapshots, fork points and rewind points.
+//!
+//! `seal/` creates these rows. The features decide when they go.
+
+use crate::core::branches::rows::{RewindPoint, Snapshot, SnapshotState};
+use crate::core::calls::ids::ProposalKey;
+use crate::core::leader::Core;
+use crate::core::tables::Key;
+use crate::state::MetaState;
+use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
+use proto::work::{Unit, ViewMap};
+use proto::{BranchId, Generation, Geometry, Level, VolumeId};
+use schema::refusal::{AdminRefusal, ObjectKind};
+
+type SnapshotKey = (BranchId, Generation);
+
+impl MetaState {
+    /// Returns all snapshots, including hidden ones and those being sealed.
+    pub fn snapshots(&self) -> &ViewMap<(BranchId, Generation), Snapshot> {
+        &self.snapshots
+    }
+
+    /// Returns the visible snapshots of a volume, oldest first.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotKey, &Snapshot)> {
+        let keys = self.branches_of(volume).flat_map(|branch| {
+            let visible = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.visible);
+            visible.map(move |generation| (branch, *generation))
+        });
+        keys.inspect(|_| Unit::View.count(1)).map(|key| (key, &self.snapshots[&key]))
+    }
+
+    /// Returns the number of visible snapshots of a volume.
+    pub(crate) fn snapshot_count(&self, volume: VolumeId) -> usize {
+        let sets = self.branches_of(volume).filter_map(|branch| self.index.by_branch.get(&branch));
+        sets.map(|sets| sets.visible.len()).sum()
+    }
+
+    /// Looks up a snapshot of a volume by name. Hidden snapshots are found too.
+    pub fn snapshot_named(&self, volume: VolumeId, name: &str) -> Option<(SnapshotKey, &Snapshot)> {
+        let key = *self.index.snapshots.get(&(volume, name.to_owned()))?;
+        Some((key, &self.snapshots[&key]))
+    }
+
+    /// Returns the snapshot if it is visible, sealed, and still has the expected name.
+    pub(crate) fn sealed_snapshot(&self, key: SnapshotKey, name: &str) -> Result<&Snapshot, AdminRefusal> {
+        let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.to_owned() };
+        let live = |s: &&Snapshot| !s.hidden && self.volumes.contains_key(&s.volume);
+        let row = self.snapshots.get(&key).filter(live).ok_or_else(not_found)?;
+        let full_name = self.snapshot_name(key.0, key.1);
+        if row.name != name {
+            return Err(AdminRefusal::SnapshotChanged { name: full_name });
+        }
+        if row.state == SnapshotState::Sealing {
+            return Err(AdminRefusal::NotSealed { name: full_name });
+        }
+        Ok(row)
+    }
+
+    /// Returns the sealed points of a branch, oldest first.
+    pub fn points_of(
+        &self,
+        branch: BranchId,
+    ) -> impl DoubleEndedIterator<Item = (SnapshotKey, RewindPoint)> + '_ {
+        let generations = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.points);
+        generations.filter_map(move |generation| {
+            Unit::View.count(1);
+            let view = (branch, *generation);
+            let row = self.snapshots.get(&view).filter(|row| row.state == SnapshotState::Sealed)?;
+            Some((view, row.rewind?))
+        })
+    }
+
+    /// Returns whether the view is a point, which may not be sealed yet.
+    pub fn is_rewind_point(&self, view: SnapshotKey) -> bool {
+        self.snapshots.get(&view).is_some_and(|row| row.rewind.is_some())
+    }
+
+    /// Returns the names of the other volumes that are cloned from this generation.
+    ///
+    /// A volume that was rolled back to its own snapshot is not listed. Its parent link retains the
+    /// generation, so the snapshot may be deleted.
+    pub fn clones_of(&self, key: SnapshotKey) -> Vec<String> {
+        let own = self.branches.get(&key.0).map(|b| b.volume);
+        let forks = self.index.forks.get(&key).into_iter().flatten();
+        let others = forks.filter(|b| self.branches.get(b).map(|b| b.volume) != own);
+        let known = others.map(|b| self.branch_name(*b));
+        known.chain(self.found_clones(key.0, Some(key.1))).collect()
+    }
+
+    /// Returns the name of a volume, or a refusal if it is missing or in the trash.
+    pub(crate) fn live_name(&self, volume: VolumeId) -> Result<String, AdminRefusal> {
+        Ok(self.live_volume(volume)?.name.clone())
+    }
+
+    /// Returns `volume@snapshot`, or `branch@generation` if there is no such snapshot.
+    pub fn snapshot_name(&self, branch: BranchId, generation: Generation) -> String {
+        let Some(s) = self.snapshots.get(&(branch, generation)) else {
+            return format!("{branch}@{generation}");
+        };
+        let volume = self.any_volume(s.volume).map_or_else(|| s.volume.to_string(), |v| v.name.clone());
+        format!("{volume}@{}", s.name)
+    }
+
+    /// Returns `volume@snapshot`, or only the volume's name if the generation has no visible snapshot.
+    pub fn point_name(&self, branch: BranchId, generation: Generation) -> String {
+        match self.snapshots.get(&(branch, generation)) {
+            Some(s) if !s.is_fork_point() => self.snapshot_name(branch, generation),
+            _ => self.branch_name(branch),
+        }
+    }
+
+    /// Returns the geometry and the chain of levels that a node needs to read a snapshot.
+    /// If the names denote no snapshot, the one with this `view` is returned, whatever its name is by now.
+    pub fn find_snapshot(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        view: Option<(BranchId, Generation)>,
+    ) -> MetaResponse {
+        let by_name = self.find_named_snapshot(volume, snapshot);
+        if !matches!(by_name, MetaResponse::Snapshot(_))
+            && let Some(row) = view.and_then(|key| self.snapshots.get(&key))
+            && let Some(owner) = self.volumes.get(&row.volume)
+        {
+            return self.find_named_snapshot(&owner.name, &row.name);
+        }
+        by_name
+    }
+
+    fn find_named_snapshot(&self, volume: &str, snapshot: &str) -> MetaResponse {
+        let Some((id, _)) = self.volume_named(volume) else {
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
+        };
+        if self.is_frozen(self.volumes[&id].branch) {
+            return MetaResponse::Refused(MetaRefusal::Frozen);
+        }
+        let readable = |s: &Snapshot| s.state == SnapshotState::Sealed && !s.hidden;
+        let found = self.snapshot_named(id, snapshot).filter(|(_, s)| readable(s));
+        let Some(((branch, generation), s)) = found else {
+            return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
+        };
+        let chunk_shift = self.branches[&branch].geometry.chunk_shift;
+        MetaResponse::Snapshot(Box::new(SnapshotInfo {
+            volume: id,
+            geometry: Geometry { size: s.size, chunk_shift },
+            levels: [Level { branch, generation, size: s.size }]
+                .into_iter()
+                .chain(self.levels_below(branch))
+                .collect(),
+            keys: self.keys_to_read(branch),
+            id: s.id,
+        }))
+    }
+
+    /// Returns the uptime at which a protection until the date `until_ms` ends, or 0 for no protection.
+    pub(crate) fn protection_uptime(&self, at: u64, until_ms: u64) -> u64 {
+        until_ms.checked_sub(at).map_or(0, |left| self.uptime_ms().saturating_add(left))
+    }
+
+    pub(crate) fn remove_snapshot(&mut self, branch: BranchId, generation: Generation) {
+        if let Some(s) = self.snapshots.remove(&(branch, generation)) {
+            self.index.remove_snapshot((branch, generation), &s);
+            self.mark_dirty(Key::Snapshot(branch, generation));
+        }
+    }
+}
+
+impl Core {
+    /// Returns whether a point of the branch is proposed or being sealed. Any other seal would be refused meanwhile.
+    pub(crate) fn is_recording(&self, state: &MetaState, branch: BranchId) -> bool {
+        let row = &state.branches()[&branch];
+        let first = self.proposed_with.get(&row.volume).copied();
+        first.is_some_and(|first| self.is_in_flight(ProposalKey::HistoryRecord(first)))
+            || row.sealing.is_some_and(|seal| state.is_rewind_point((branch, seal.generation)))
+    }
+}

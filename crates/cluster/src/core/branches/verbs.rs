@@ -1,0 +1,437 @@
+//! The operations through which commands look up volumes and modify their branches.
+//!
+//! They keep a branch's row, its chunk pages, the index and the change log consistent.
+
+use crate::core::branches::chunks::{Chunks, PAGE_CHUNKS};
+use crate::core::branches::layouts::LayoutRuns;
+use crate::core::branches::rows::{Branch, Class, Phase, Session, Trashed, Volume};
+use crate::core::commands::command::Plan;
+use crate::core::membership::rows::Drive;
+use crate::core::tables::changelog::Change;
+use crate::core::tables::{Key, index, page_of};
+use crate::features::publications;
+use crate::state::MetaState;
+use arrayvec::ArrayVec;
+use proto::control::{ChangeCause, SessionKind};
+use proto::limits::{COPIES_DEFAULT, MEMBERS_MAX};
+use proto::pages::ChunkRun;
+use proto::{
+    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Geometry, Incarnation, Level, Member,
+    MemberState, NodeId, ProcessNumber, ReplicaLocation, VolumeId,
+};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of maintenance sessions assigned to one node.
+pub const ASSIGNED_MAX: usize = 16;
+/// The higher limit for a session that an administrator is waiting for. Without it, a new volume would wait
+/// behind the resyncs of all others after a node has returned.
+pub const ASSIGNED_MAX_AWAITED: usize = 2 * ASSIGNED_MAX;
+
+/// A node ID that no node has. Recording it as the newest guest prevents all earlier guests from resuming.
+pub(crate) const NO_NODE: NodeId = NodeId(0);
+
+impl MetaState {
+    // Lookups.
+
+    /// Returns the volume, or a refusal if it does not exist or is in the trash.
+    pub(crate) fn live_volume(&self, id: VolumeId) -> Result<&Volume, AdminRefusal> {
+        self.volumes.get(&id).ok_or_else(|| no_volume(id))
+    }
+
+    /// Looks up a volume, whether it is live or in the trash.
+    pub fn any_volume(&self, id: VolumeId) -> Option<&Volume> {
+        self.volumes.get(&id).or_else(|| self.trash.get(&id).map(|t| &t.volume))
+    }
+
+    /// Returns whether a volume that is not in the trash points at the branch.
+    pub fn is_live(&self, branch: BranchId) -> bool {
+        let volume = self.branches.get(&branch).and_then(|b| self.volumes.get(&b.volume));
+        volume.is_some_and(|v| v.branch == branch)
+    }
+
+    /// Returns the volumes in the trash.
+    pub fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
+        &self.trash
+    }
+
+    /// Looks up a volume in the trash by name or by ID (`v12`). Among volumes with the same name, the most
+    /// recently deleted one is chosen. `@v12` always denotes an ID.
+    pub fn find_trashed(&self, word: &str) -> Result<VolumeId, AdminRefusal> {
+        let of_id = |id: &str| self.trash.keys().copied().find(|v| v.to_string() == id);
+        if let Some(id) = word.strip_prefix('@') {
+            return of_id(id).ok_or_else(|| not_trashed(word.to_owned()));
+        }
+        let named = self.trash.iter().filter(|(_, t)| t.volume.name == word);
+        let newest = named.max_by_key(|(_, t)| t.trashed_index).map(|(id, _)| *id);
+        match (newest, of_id(word)) {
+            (Some(named), Some(other)) if named != other => Err(AdminRefusal::AmbiguousTrashed {
+                word: word.to_owned(),
+                other: self.trash[&other].volume.name.clone(),
+            }),
+            (named, other) => named.or(other).ok_or_else(|| not_trashed(word.to_owned())),
+        }
+    }
+
+    /// Returns the names of the other volumes that depend on this one.
+    pub fn clones_of_volume(&self, id: VolumeId) -> Vec<String> {
+        let found = self.branches_of(id).flat_map(|b| self.found_clones(b, None));
+        let all: BTreeSet<String> =
+            self.fork_points(id).flat_map(|key| self.clones_of(key)).chain(found).collect();
+        all.into_iter().collect()
+    }
+
+    /// Returns the volume's size in bytes.
+    pub fn size_of(&self, volume: VolumeId) -> u64 {
+        self.any_volume(volume).map_or(0, |row| self.branches[&row.branch].geometry.size)
+    }
+
+    /// Returns a name for the branch in messages: its volume's name, qualified if it is not the live branch.
+    pub fn branch_name(&self, branch: BranchId) -> String {
+        let Some(v) = self.branches.get(&branch).and_then(|b| self.any_volume(b.volume)) else {
+            return branch.to_string();
+        };
+        match (v.branch == branch, self.is_live(branch)) {
+            (true, true) => v.name.clone(),
+            (true, false) => format!("{} (in the trash)", v.name),
+            (false, _) => format!("{} ({branch}, before a rollback)", v.name),
+        }
+    }
+
+    // Chunks.
+
+    /// Adds a branch with placed chunks. A session has yet to create their replica records.
+    pub(crate) fn add_branch(
+        &mut self,
+        at: u64,
+        volume: VolumeId,
+        geometry: Geometry,
+        class: Class,
+        parent: Option<Level>,
+        plan: &Plan,
+    ) -> BranchId {
+        self.header.last_branch += 1;
+        let branch = BranchId(self.header.last_branch);
+        let new = Branch::new(volume, geometry, class, self.first_epoch());
+        let row = Branch { parent, parent_linked: parent.is_some(), ..new };
+        self.branches.insert(branch, row);
+        self.chunks.insert(branch, Chunks::new(class.copies));
+        self.append_chunks(at, branch, plan);
+        self.index.branches.insert((volume, branch));
+        if let Some(level) = parent {
+            self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
+        }
+        self.mark_dirty(Key::Branch(branch));
+        branch
+    }
+
+    /// Checks that the plan covers `chunks` chunks, and that each group has `copies` usable drives on
+    /// distinct nodes.
+    pub(crate) fn check_plan(&self, plan: &Plan, chunks: u32, copies: u8) -> Result<(), AdminRefusal> {
+        let valid = |group: &Vec<DriveId>| {
+            let nodes: BTreeSet<NodeId> =
+                group.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
+            let usable = |d: &DriveId| self.drives.get(d).is_some_and(|r| !r.retired && !r.rolled_back);
+            group.len() == usize::from(copies) && nodes.len() == group.len() && group.iter().all(usable)
+        };
+        let complete = plan.chunks.len() == chunks as usize
+            && plan.chunks.iter().all(|g| usize::from(*g) < plan.groups.len());
+        if complete && plan.groups.iter().all(valid) { Ok(()) } else { Err(AdminRefusal::PlacementOutdated) }
+    }
+
+    /// Appends the plan's chunks with configuration number 0, which means that their records do not exist
+    /// yet.
+    pub(crate) fn append_chunks(&mut self, at: u64, branch: BranchId, plan: &Plan) {
+        let copies = self.chunks[&branch].copies();
+        let mut layouts = LayoutRuns::default();
+        let mut runs = Vec::new();
+        for adjacent in plan.chunks.chunk_by(|a, b| a == b) {
+            let drives = &plan.groups[usize::from(adjacent[0])];
+            let chunks = u32::try_from(adjacent.len()).expect("the plan was checked");
+            let first = uncreated(drives.iter().map(|drive| self.new_location(*drive)));
+            // The other chunks of the run get the following incarnations.
+            self.header.last_incarnation += u64::from(chunks - 1) * drives.len() as u64;
+            layouts.push_many(&first, copies, chunks);
+            runs.push(ChunkRun { first, chunks });
+        }
+        self.index.add_chunks(branch, layouts);
+        let chunks = self.chunks.get_mut(&branch).expect("the caller created the branch");
+        for page in chunks.append_runs(runs) {
+            self.mark_dirty(Key::Chunks(branch, page));
+        }
+        self.update_branch_health(at, branch);
+    }
+
+    /// Allocates a replica location on the drive, with a new, unique incarnation.
+    pub(crate) fn new_location(&mut self, drive: DriveId) -> ReplicaLocation {
+        self.header.last_incarnation += 1;
+        let node = self.drives[&drive].node;
+        ReplicaLocation { node, drive, incarnation: Incarnation(self.header.last_incarnation) }
+    }
+
+    /// Replaces the configurations of existing chunks. Also updates the replica counts, queues removed
+    /// replicas for deletion, and queues retention lists for the affected drives.
+    pub(crate) fn set_chunks(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        changes: &BTreeMap<ChunkIndex, Configuration>,
+    ) {
+        if changes.is_empty() {
+            return;
+        }
+        let mut page: Vec<(ChunkIndex, Configuration)> = Vec::new();
+        let mut moved: BTreeSet<DriveId> = BTreeSet::new();
+        let mut vacated: BTreeSet<DriveId> = BTreeSet::new();
+        let copies = self.chunks[&branch].copies();
+        let mut replaced = LayoutRuns::default();
+        for (chunk, new) in changes {
+            if page.first().is_none_or(|(first, _)| page_of(*first) != page_of(*chunk)) {
+                page = self.chunks[&branch].page(page_of(*chunk));
+            }
+            let (_, old) = &page[(chunk.0 % PAGE_CHUNKS) as usize];
+            assert!(new.number >= old.number, "configuration numbers never decrease");
+            let drives = |c: &Configuration| {
+                c.members.iter().map(|m| m.location.drive).collect::<ArrayVec<DriveId, MEMBERS_MAX>>()
+            };
+            if drives(old) != drives(new) {
+                self.index.remove_replicas(branch, old);
+                self.index.add_replicas(branch, new);
+            }
+            replaced.push(old, copies);
+            self.note_staleness(Some(at), (branch, *chunk), old, new);
+            moved.extend(drives_with_changed_membership(old, new));
+            for m in &old.members {
+                if !new.members.iter().any(|n| n.location == m.location) {
+                    self.discard(branch, *chunk, m.location);
+                    vacated.insert(m.location.drive);
+                }
+            }
+        }
+        // An entry for each replica would overflow the change log, and every node would be sent the full state.
+        for drive in vacated {
+            self.record_change(Change::Garbage(drive));
+        }
+        self.index.layouts.remove(branch, replaced);
+        self.index.layouts.add(branch, LayoutRuns::of(changes.values(), copies));
+        let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
+        for page in chunks.set(changes) {
+            self.mark_dirty(Key::Chunks(branch, page));
+        }
+        self.queue_lists_for_changed(branch, &moved);
+        self.update_branch_health(at, branch);
+    }
+
+    /// Records whether the branch has unhealthy chunks, and since when, after its chunks or class changed.
+    pub(crate) fn update_branch_health(&mut self, at: u64, branch: BranchId) {
+        self.enforce_minimum_if_met(branch);
+        let unhealthy = self.chunks[&branch].unhealthy() > 0;
+        let row = self.branches.get_mut(&branch).expect("every set of chunks has a branch");
+        if unhealthy {
+            self.index.unhealthy.insert(branch);
+        } else {
+            self.index.unhealthy.remove(&branch);
+        }
+        if row.unhealthy_since.is_some() != unhealthy {
+            row.unhealthy_since = unhealthy.then_some(at);
+            self.mark_dirty(Key::Branch(branch));
+        }
+        self.record_change(Change::Branch(branch));
+    }
+
+    pub(crate) fn log_stale(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        drive: DriveId,
+        chunks: u32,
+        cause: ChangeCause,
+    ) {
+        let name = self.branch_name(branch);
+        self.log_event(at, EventKind::Stale { branch, name, drive, chunks, cause });
+    }
+
+    // Sessions.
+
+    /// Assigns the least loaded node among those that store the first chunk to create the replica records.
+    ///
+    /// The session is opened in this same command and delivered through the watch stream, which saves two
+    /// Raft round trips. If no node qualifies, the planner assigns one later.
+    pub(crate) fn assign_creator(&mut self, at: u64, branch: BranchId, plan: &Plan) {
+        let load = |n: &NodeId| self.index.assigned.get(n).map_or(0, BTreeSet::len);
+        let drives = plan.chunks.first().into_iter().flat_map(|g| &plan.groups[usize::from(*g)]);
+        let nodes = drives.filter(|d| !self.drive_down(**d)).map(|d| self.drives[d].node);
+        let creator = nodes.filter(|n| load(n) < ASSIGNED_MAX_AWAITED).min_by_key(load);
+        self.set_assigned(branch, creator);
+        let Some(node) = creator else { return };
+        let process = self.nodes[&node].process;
+        // A node that has never run has no process number. It is only assigned, and attaches by itself.
+        if process > ProcessNumber(0)
+            && let Some(epoch) = self.next_epoch(branch)
+        {
+            let session = Session { node, process, kind: SessionKind::Maintenance, since_ms: at };
+            self.open_session(at, branch, epoch, session, false);
+            self.record_change(Change::Opened(branch, epoch));
+        }
+    }
+
+    pub(crate) fn set_session(&mut self, branch: BranchId, session: Option<Session>) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let old = std::mem::replace(&mut row.session, session);
+        let volume = row.volume;
+        let is_guest =
+            |session: Option<Session>| session.is_some_and(|session| session.kind == SessionKind::Guest);
+        if is_guest(old) || is_guest(session) {
+            self.note_activity(volume, is_guest(session));
+        }
+        if let Some(old) = old {
+            index::remove(&mut self.index.sessions, old.node, branch);
+        }
+        if let Some(new) = session {
+            index::put(&mut self.index.sessions, new.node, branch);
+        }
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Branch(branch));
+    }
+
+    pub(crate) fn set_assigned(&mut self, branch: BranchId, node: Option<NodeId>) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let old = std::mem::replace(&mut row.assigned, node);
+        if old == node {
+            return;
+        }
+        if let Some(old) = old {
+            index::remove(&mut self.index.assigned, old, branch);
+            self.record_change(Change::Assigned(old));
+        }
+        if let Some(new) = node {
+            index::put(&mut self.index.assigned, new, branch);
+            self.record_change(Change::Assigned(new));
+        }
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Branch(branch));
+    }
+
+    /// Ends the current session, if any, by advancing to an epoch that no session holds.
+    pub(crate) fn end_session(&mut self, branch: BranchId) {
+        let Some(next) = self.next_epoch(branch) else { return };
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let Some(session) = row.session else { return };
+        row.epoch = next;
+        row.clean = false;
+        self.set_session(branch, None);
+        self.record_change(Change::Fenced(session.node, branch, next));
+    }
+
+    pub(crate) fn set_loss_accepted(&mut self, branch: BranchId, accepted: bool) {
+        if let Some(row) = self.branches.get_mut(&branch)
+            && std::mem::replace(&mut row.loss_accepted, accepted) != accepted
+        {
+            self.mark_dirty(Key::Branch(branch));
+        }
+    }
+
+    /// Prevents earlier guests from resuming. A guest that lost its session unknowingly, for example because
+    /// its node was presumed dead, must not continue as if the contents were unchanged.
+    pub(crate) fn invalidate_earlier_guests(&mut self, branch: BranchId) {
+        publications::end_claim(self, branch);
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let before = row.guests;
+        row.note_guest(NO_NODE, row.epoch);
+        if row.guests != before {
+            self.mark_dirty(Key::Branch(branch));
+        }
+    }
+
+    // Copies.
+
+    /// Returns the branch's new number of copies if that is automatic and can be raised now.
+    pub fn raised_copies(&self, branch: BranchId) -> Option<u8> {
+        let row = self.branches.get(&branch)?;
+        let may_change = row.class.awaits_nodes() && row.phase == Phase::Ready && !self.is_frozen(branch);
+        may_change
+            .then(|| self.automatic_copies_in(&self.placement(row.volume)))
+            .filter(|copies| *copies > row.class.copies)
+    }
+
+    /// Returns the most automatic copies that any placement can have.
+    pub fn automatic_copies(&self) -> u8 {
+        u8::try_from(self.storage_nodes().len()).unwrap_or(u8::MAX).clamp(1, COPIES_DEFAULT)
+    }
+
+    /// Returns the nodes that can hold a replica. Nodes that are down count, because they get theirs when they
+    /// return.
+    fn storage_nodes(&self) -> BTreeSet<NodeId> {
+        self.drives.values().filter(|drive| self.is_in_service(drive)).map(|drive| drive.node).collect()
+    }
+
+    /// Returns whether the drive is meant to receive replicas, even if it is down or full at present.
+    pub fn is_in_service(&self, drive: &Drive) -> bool {
+        let node_in_service = self.nodes.get(&drive.node).is_some_and(|node| !node.drain);
+        node_in_service && !drive.retired && !drive.rolled_back && !drive.mounts.is_empty()
+    }
+
+    /// Replaces the class of one branch. The caller must call `update_branch_health` afterwards.
+    pub(crate) fn set_class(&mut self, branch: BranchId, class: Class) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        row.class = class;
+        row.min_in_force = row.min_in_force.min(class.min_in_sync);
+        let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
+        self.index.layouts.remove_branch(branch);
+        chunks.set_copies(class.copies);
+        self.index.layouts.add(branch, chunks.layouts());
+        self.settings_changed(branch);
+    }
+
+    /// Puts a raised `min_in_sync` into force once that blocks no write.
+    fn enforce_minimum_if_met(&mut self, branch: BranchId) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let minimum = row.class.min_in_sync;
+        let meets = |config: Configuration| {
+            let nodes: BTreeSet<NodeId> = config.in_sync().map(|member| member.location.node).collect();
+            config.number.0 > 0 && nodes.len() >= usize::from(minimum)
+        };
+        if row.min_in_force < minimum
+            && self.index.layouts.of(branch).all(|(layout, _)| meets(layout.example()))
+        {
+            row.min_in_force = minimum;
+            self.settings_changed(branch);
+        }
+    }
+
+    fn settings_changed(&mut self, branch: BranchId) {
+        self.branches.get_mut(&branch).expect("the caller looked it up").settings_revision += 1;
+        self.mark_dirty(Key::Branch(branch));
+        // The session receives the settings with the response to any lookup.
+        self.record_change(Change::Chunks(branch, vec![ChunkIndex(0)]));
+    }
+}
+
+/// Returns the configuration of a chunk that is placed but whose records do not exist yet.
+pub(crate) fn uncreated(places: impl IntoIterator<Item = ReplicaLocation>) -> Configuration {
+    let members =
+        places.into_iter().map(|location| Member { location, state: MemberState::InSync }).collect();
+    Configuration { number: ConfigNumber(0), members }
+}
+
+/// Returns the drives whose replica was added, created or removed, or entered or left the in-sync set.
+fn drives_with_changed_membership(
+    old: &Configuration,
+    new: &Configuration,
+) -> ArrayVec<DriveId, { 2 * MEMBERS_MAX }> {
+    let created = (old.number == ConfigNumber(0)) != (new.number == ConfigNumber(0));
+    let state = |c: &Configuration, p: &ReplicaLocation| {
+        c.members.iter().find(|m| m.location == *p).map(Member::in_sync)
+    };
+    let places = old.members.iter().chain(&new.members).map(|m| m.location);
+    places.filter(|p| created || state(old, p) != state(new, p)).map(|p| p.drive).collect()
+}
+
+pub(crate) fn no_volume(id: VolumeId) -> AdminRefusal {
+    AdminRefusal::NotFound { noun: ObjectKind::Volume, name: id.to_string() }
+}
+
+pub(crate) fn not_trashed(name: String) -> AdminRefusal {
+    AdminRefusal::NotFound { noun: ObjectKind::Trashed, name }
+}

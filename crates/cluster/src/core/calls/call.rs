@@ -1,0 +1,203 @@
+//! A call as its handler sees it, and the handler's reply.
+
+use crate::core::calls::ids::{Caller, Token};
+use crate::core::calls::scope::Scope;
+use crate::core::commands::command::Op;
+use crate::state::MetaState;
+use errors::Failure;
+use proto::compat::Build;
+use proto::keys::WrappedKey;
+use proto::{JobId, RequestId, Time, VolumeId};
+use schema::access::AccessRefusal;
+use schema::calls::Method;
+use schema::refusal::AdminRefusal;
+use schema::request::Request;
+use schema::roles::privileges::{CHANGE_MARKS, ERASE, FORCE, Privilege};
+use schema::roles::{Principal, Role};
+use schema::{marks, v1};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+pub(crate) type Result<T, E = AdminRefusal> = std::result::Result<T, E>;
+
+/// The values that only the I/O layer can supply.
+#[derive(Clone, Default)]
+pub struct Inputs {
+    /// Bytes from a cryptographic random number generator. They may become a key.
+    pub random: [u8; 32],
+    /// A new data key. The I/O layer adds it when it repeats a call that was refused with `KeyNeeded`.
+    pub new_key: Option<WrappedKey>,
+    /// The bytes that one copy of each volume occupies. Only the calls about tiers need them.
+    pub used: BTreeMap<VolumeId, u64>,
+    /// The program of each metad, or `None` if it did not respond. Only `ListVersions` needs them.
+    pub metads: BTreeMap<u64, Option<Build>>,
+}
+
+impl Inputs {
+    /// Returns a different random ID for each `number`. The IDs reveal nothing about [`Inputs::random`].
+    pub(crate) fn random_id(&self, number: usize) -> u128 {
+        let hash = schema::audit::hash(&[&format!("{:?}", self.random), &number.to_string()]);
+        u128::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"))
+    }
+}
+
+impl fmt::Debug for Inputs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inputs").finish_non_exhaustive()
+    }
+}
+
+/// A call that awaits its response.
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub token: Token,
+    /// The ID under which the result of its command is cached. A dry run and a call that polls have none.
+    pub id: Option<RequestId>,
+    /// The request ID in the caller's own space, or else a random one. It names a receipt or a measurement.
+    pub stable_id: RequestId,
+    /// If set, the handler must not reserve, freeze or push anything, nor request a session.
+    pub is_dry_run: bool,
+    /// When its handler first ran, or when it was last suspended.
+    pub since: Time,
+    pub inputs: Inputs,
+    /// `None` for the cluster's own calls, which are not restricted.
+    pub caller: Option<Caller>,
+    pub request: Request,
+}
+
+/// The decision of a handler whose call returns an `R`.
+pub(crate) enum Reply<R> {
+    /// Responds at once.
+    Now(R),
+    /// Proposes a command, whose result goes to the call's `finish` function.
+    Propose(Op),
+    /// Proposes a command that depends on the versions of records. Only one is in flight at a time, and its result is
+    /// not cached. After a commit of records or a conflict, the handler runs again to find its receipt or to plan anew.
+    Plan(Op),
+    /// Runs the handler again after each event, and at this time at the latest.
+    Wait(Time),
+    /// Like `Wait`, but restarts [`Call::since`], because the obstacle has a timeout of its own.
+    Suspend(Time),
+    /// The handler has proposed a command for the call's token, or keeps the token in order to respond.
+    Later,
+    /// Ends a dry run of a call whose effect is not a command.
+    DryRunPassed,
+}
+
+impl<R: prost::Message> Reply<R> {
+    pub fn encode(self) -> Reply<Vec<u8>> {
+        match self {
+            Reply::Now(message) => Reply::Now(message.encode_to_vec()),
+            Reply::Propose(op) => Reply::Propose(op),
+            Reply::Plan(op) => Reply::Plan(op),
+            Reply::Wait(until) => Reply::Wait(until),
+            Reply::Suspend(until) => Reply::Suspend(until),
+            Reply::Later => Reply::Later,
+            Reply::DryRunPassed => Reply::DryRunPassed,
+        }
+    }
+}
+
+impl Call {
+    /// Decodes the request, and fails unless it is one of the call `M`.
+    pub fn message<M: Method>(&self, method: M) -> Result<M::Request> {
+        self.request.get(method).ok_or_else(|| invalid(format!("it is not a request of {}", M::NAME)))
+    }
+
+    /// Returns `None` if the caller is a daemon or an administrator of the cluster.
+    pub fn scope(&self) -> Option<Scope<'_>> {
+        self.caller.as_ref().and_then(Scope::of)
+    }
+
+    /// Fails unless the caller has the privilege. Erasing and forcing also need a fresh login.
+    pub fn require(&self, privilege: Privilege) -> Result<()> {
+        if let Some(scope) = self.scope() {
+            scope.require(privilege)?;
+        }
+        if [ERASE, FORCE].contains(&privilege) { self.require_fresh_login() } else { Ok(()) }
+    }
+
+    /// Fails if the caller uses a dashboard session with an old login, whatever its role.
+    pub fn require_fresh_login(&self) -> Result<()> {
+        let is_stale = self.caller.as_ref().is_some_and(|caller| caller.is_stale);
+        if is_stale { Err(AccessRefusal::StaleLogin.into()) } else { Ok(()) }
+    }
+
+    /// Returns the project to which the caller is confined.
+    pub fn project(&self) -> Option<&str> {
+        self.caller.as_ref()?.principal.project()
+    }
+
+    pub fn is_provisioner(&self) -> bool {
+        let principal = self.caller.as_ref().map(|caller| &caller.principal);
+        matches!(principal, Some(Principal::Holder(rights)) if rights.role == Role::Provisioner)
+    }
+
+    /// Returns whether a text that begins with the name of a volume lies within the caller's project.
+    pub fn contains(&self, name: &str) -> bool {
+        self.scope().is_none_or(|scope| scope.contains(name))
+    }
+
+    /// Returns whether the volume belongs into the caller's lists.
+    pub fn sees(&self, state: &MetaState, name: &str) -> bool {
+        self.scope().is_none_or(|scope| scope.sees(state, name))
+    }
+
+    /// Returns whether the job belongs into the caller's lists.
+    pub fn sees_job(&self, state: &MetaState, job: JobId) -> bool {
+        self.scope().filter(Scope::is_confined).is_none_or(|scope| scope.has_job(state, job))
+    }
+
+    /// Replaces the names of related volumes outside the caller's project.
+    pub fn hide<'n>(&self, names: impl IntoIterator<Item = &'n mut String>) {
+        if let Some(scope) = self.scope() {
+            scope.hide(names);
+        }
+    }
+
+    /// Returns the ID for the snapshot that a clone or a rollback takes implicitly. It equals the request ID if there
+    /// is one, so that a retry finds the same snapshot.
+    pub fn implicit_snapshot_id(&self) -> u128 {
+        self.request.id().unwrap_or(self.stable_id).0
+    }
+
+    /// Combines the labels and the marks of a request into their stored form, if the caller may set them.
+    pub fn stored_labels(
+        &self,
+        labels: BTreeMap<String, String>,
+        given: Option<&v1::Marks>,
+    ) -> Result<BTreeMap<String, String>> {
+        if let Some(key) = labels.keys().find(|key| marks::is_mark(key)) {
+            let failure = AdminRefusal::BadLabel { key: format!("{key:.80}") }.failure();
+            return Err(
+                Failure { cause: "the key is reserved for the backup daemons".into(), ..failure }.into()
+            );
+        }
+        let stored = marks::encode(labels, given);
+        if stored.keys().any(|key| marks::is_mark(key)) {
+            self.require(CHANGE_MARKS)?;
+        }
+        Ok(stored)
+    }
+
+    /// Like [`Call::stored_labels`], for the labels and the marks to remove.
+    pub fn stored_keys(&self, keys: &[String], given: Option<&v1::Marks>) -> Result<BTreeSet<String>> {
+        let labels = keys.iter().map(|key| (key.clone(), String::new())).collect();
+        Ok(self.stored_labels(labels, given)?.into_keys().collect())
+    }
+}
+
+/// Converts an optional protobuf string, which is empty if unset.
+pub(crate) fn non_empty(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
+/// Returns the refusal of a request whose fields are missing or contradict each other.
+pub(crate) fn invalid(cause: impl AsRef<str>) -> AdminRefusal {
+    schema::request::malformed(cause.as_ref()).into()
+}
+
+/// Returns the name of the snapshot that a request must have.
+pub(crate) fn required_name(name: Option<v1::SnapshotName>) -> Result<v1::SnapshotName> {
+    name.ok_or_else(|| invalid("a volume name and a snapshot name are required"))
+}

@@ -1,0 +1,48 @@
+//! Turns the common results of commands into responses. These functions are arguments of `Registry::change`.
+//!
+//! A result of another kind means that the client has used the request ID for a different call before.
+
+use crate::core::calls::call::{Call, Result};
+use crate::core::commands::answer::AdminResponse;
+use crate::registry::View;
+use proto::JobId;
+use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1;
+
+/// Responds with an empty message, whatever the result.
+pub(crate) fn done<R: Default>(_: &View, _: &Call, _: &AdminResponse) -> Result<Option<R>> {
+    Ok(Some(R::default()))
+}
+
+pub(crate) fn created(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::VolumeCreated>> {
+    let AdminResponse::VolumeCreated { volume } = output else { return Err(AdminRefusal::OutcomeUnknown) };
+    Ok(Some(v1::VolumeCreated { id: volume.0 }))
+}
+
+pub(crate) fn job(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Job>> {
+    started_job(view, call, output)?.map(Some).ok_or(AdminRefusal::OutcomeUnknown)
+}
+
+pub(crate) fn drain(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::DrainResponse>> {
+    Ok(Some(v1::DrainResponse { job: started_job(view, call, output)? }))
+}
+
+/// Returns the job of a command that either completes immediately or starts one.
+pub(crate) fn started_job(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Job>> {
+    match output {
+        AdminResponse::Done => Ok(None),
+        AdminResponse::JobStarted { job } => visible_job(view, call, *job).map(Some),
+        _ => Err(AdminRefusal::OutcomeUnknown),
+    }
+}
+
+/// Returns a job as the caller may see it.
+pub(crate) fn visible_job(view: &View, call: &Call, id: JobId) -> Result<v1::Job> {
+    let job = view.core.job_view(view.state, id).filter(|_| call.sees_job(view.state, id));
+    let mut job =
+        job.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Job, name: id.to_string() })?;
+    if let Some(scope) = call.scope() {
+        scope.redact_job(view.state, &mut job);
+    }
+    Ok(job)
+}

@@ -1,0 +1,193 @@
+//! Confines callers to their project, and provisioners to the volumes that are granted to them.
+//!
+//! metad's gate has already checked the call against [`schema::calls`], but it does not read the request. The
+//! names are checked here, against the same state that resolves the names, so that a name cannot change hands in
+//! between. A limited caller is denied a call that names no object, unless the schema marks the call as `filtered`.
+//!
+//! Only refusals are redacted centrally. Each handler must remove other projects' names from its own response.
+
+use crate::core::calls::ids::Caller;
+use crate::core::commands::command::Op;
+use crate::core::jobs::rows::{Job, JobKind};
+use crate::features::access::web::WebOp;
+use crate::features::access::{AccessOp, AccessRefusal};
+use crate::state::MetaState;
+use proto::names::project_of;
+use proto::{JobId, RequestId, VolumeId};
+use schema::backups::Work;
+use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::request::{Object, Request};
+use schema::roles::privileges::Privilege;
+use schema::roles::{Principal, Rights, Role};
+use schema::v1;
+
+/// Stands for the name of a clone or parent that the caller may not see.
+const HIDDEN: &str = "(outside the project)";
+
+/// Returns whether data that passes from the name `from` to the name `to` gets other readers. The members of a project
+/// can open all its volumes, whereas a grant stays with its volume under any name.
+pub(crate) fn changes_readers(from: &str, to: &str) -> bool {
+    project_of(from) != project_of(to)
+}
+
+/// Returns the name of the volume in the trash that `word` denotes.
+fn trashed_name<'a>(state: &'a MetaState, word: &str) -> Option<&'a str> {
+    Some(&state.trash()[&state.find_trashed(word).ok()?].volume.name)
+}
+
+/// Returns the volume that a job works on.
+pub(crate) fn volume_of(state: &MetaState, job: &Job) -> Option<VolumeId> {
+    match job.kind {
+        JobKind::MoveVolume { volume } => Some(volume),
+        _ => Some(state.branches().get(&job.branch)?.volume),
+    }
+}
+
+/// The objects that a user or an API token may see and change.
+pub(crate) struct Scope<'a> {
+    /// The caller's name, without the host through which a token has reached the cluster.
+    caller: &'a str,
+    rights: &'a Rights,
+}
+
+impl<'a> Scope<'a> {
+    /// Returns `None` if the caller is a daemon or an administrator of the cluster.
+    pub(crate) fn of(caller: &'a Caller) -> Option<Scope<'a>> {
+        let Principal::Holder(rights) = &caller.principal else { return None };
+        let name = &caller.entry.caller;
+        let caller = name.split_once('@').map_or(name.as_str(), |(token, _)| token);
+        (*rights != Rights::cluster(Role::Admin)).then_some(Scope { caller, rights })
+    }
+
+    /// Maps an ID that the caller has chosen into a space of its own. It can then neither fetch the cached response
+    /// to another caller's request, nor join another caller's dry run or measurement.
+    pub(crate) fn isolate(&self, id: &mut RequestId) {
+        let hash = schema::audit::hash(&[self.caller, &self.rights.to_string(), &id.0.to_string()]);
+        id.0 = u128::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"));
+    }
+
+    /// Returns whether the caller is limited to a project or to its grants.
+    fn is_limited(&self) -> bool {
+        self.is_confined() || self.rights.role == Role::Provisioner
+    }
+
+    /// Checks the objects that a request names. A limited caller must name one, unless the call filters its response.
+    pub(crate) fn check_objects(&self, state: &MetaState, request: &Request) -> Result<(), AdminRefusal> {
+        if !self.is_limited() {
+            return Ok(());
+        }
+        if request.objects().is_empty() && !request.call().is_filtered {
+            return Err(self.forbid("administer the cluster"));
+        }
+        for object in request.objects() {
+            self.check_project(state, object)?;
+        }
+        // To a provisioner, a volume without a grant looks like one that does not exist.
+        request.objects().iter().try_for_each(|object| match object {
+            Object::Volume(name) if !self.sees(state, name) => {
+                Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.clone() })
+            }
+            _ => Ok(()),
+        })
+    }
+
+    /// Checks a command that metad has built. A limited caller may only change its own login that way.
+    pub(crate) fn check_submitted(&self, op: &Op) -> Result<(), AdminRefusal> {
+        let is_own = matches!(op, Op::Access(AccessOp::Web(WebOp::Login(op))) if op.is_self_service());
+        if is_own || !self.is_limited() { Ok(()) } else { Err(self.forbid("administer the cluster")) }
+    }
+
+    pub(crate) fn require(&self, privilege: Privilege) -> Result<(), AdminRefusal> {
+        if self.rights.allow(privilege) { Ok(()) } else { Err(self.forbid(privilege.action)) }
+    }
+
+    pub(crate) fn is_confined(&self) -> bool {
+        self.rights.project.is_some()
+    }
+
+    pub(crate) fn forbid(&self, action: &str) -> AdminRefusal {
+        AccessRefusal::forbidden(self.caller, self.rights, action).into()
+    }
+
+    /// The refusal for an object of another project does not depend on whether that object exists.
+    fn check_project(&self, state: &MetaState, object: &Object) -> Result<(), AdminRefusal> {
+        let (is_inside, action) = match object {
+            Object::Volume(name) | Object::NewName(name) => {
+                (self.contains(name), format!("use volume {name:.200}"))
+            }
+            Object::Trashed(word) => (
+                self.contains(trashed_name(state, word).unwrap_or(word.as_str())),
+                format!("use deleted volume {word:.200}"),
+            ),
+            Object::Job(job) => (self.has_job(state, *job), format!("use job {job}")),
+            Object::Project(name) => {
+                (self.rights.project.as_deref() == Some(name.as_str()), format!("use project {name:.200}"))
+            }
+            Object::ClusterWide => (false, "administer the cluster".to_owned()),
+        };
+        if is_inside { Ok(()) } else { Err(self.forbid(&action)) }
+    }
+
+    /// Returns whether a text that begins with the name of a volume lies within the caller's project.
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.rights.project.is_none() || project_of(name) == self.rights.project.as_deref()
+    }
+
+    /// Returns whether the volume belongs into the caller's lists.
+    pub(crate) fn sees(&self, state: &MetaState, name: &str) -> bool {
+        let user = self.caller.strip_prefix("user/").unwrap_or_default();
+        let owns = || state.volume_named(name).is_some_and(|(id, _)| state.access().may_write(user, id));
+        self.contains(name) && (self.rights.role != Role::Provisioner || owns())
+    }
+
+    /// Returns whether the job's volume was in the project when the job started, and has not left it.
+    pub(crate) fn has_job(&self, state: &MetaState, job: JobId) -> bool {
+        match state.backups().task(job).map(|task| &task.work) {
+            Some(Work::Backup(work)) => return work.volumes.iter().all(|name| self.contains(name)),
+            Some(Work::Restore(work)) => {
+                // An administrator may restore another project's backup, and the job's texts name its volume.
+                let mut backups =
+                    state.backups().values::<schema::backups::Catalog>().flat_map(|catalog| &catalog.backups);
+                let is_own = |entry: &schema::backups::CatalogEntry| {
+                    entry.id == work.backup && self.contains(&entry.volume)
+                };
+                return self.contains(&work.volume) && (self.contains(&work.backup) || backups.any(is_own));
+            }
+            _ => {}
+        }
+        state.jobs().get(&job).is_some_and(|job| {
+            let volume = volume_of(state, job).and_then(|volume| state.any_volume(volume));
+            let name = job.name.strip_prefix("volume ").unwrap_or(&job.name);
+            self.contains(name) && volume.is_some_and(|volume| self.contains(&volume.name))
+        })
+    }
+
+    /// Hides the clones and parents outside the project that a refusal names.
+    pub(crate) fn redact_refusal(&self, refusal: &mut AdminRefusal) {
+        match refusal {
+            AdminRefusal::HasClones { clones, .. }
+            | AdminRefusal::TrashedHasClones { clones, .. }
+            | AdminRefusal::ClonesNeedCopies { clones, .. } => self.hide(clones),
+            AdminRefusal::ShrinkClone { parent, .. }
+            | AdminRefusal::NothingLost { parent: Some(parent), .. } => self.hide([parent]),
+            _ => {}
+        }
+    }
+
+    /// Replaces the names of related volumes outside the project. An administrator may clone across projects.
+    pub(crate) fn hide<'n>(&self, names: impl IntoIterator<Item = &'n mut String>) {
+        names
+            .into_iter()
+            .filter(|name| !name.is_empty() && !self.contains(name))
+            .for_each(|name| HIDDEN.clone_into(name));
+    }
+
+    /// A job that is blocked by clones names them in its reason.
+    pub(crate) fn redact_job(&self, state: &MetaState, job: &mut v1::Job) {
+        let volume = state.jobs().get(&JobId(job.id)).and_then(|row| volume_of(state, row));
+        let clones = volume.map(|volume| state.clones_of_volume(volume)).unwrap_or_default();
+        if clones.iter().any(|clone| !self.contains(clone) && job.problem.contains(clone)) {
+            job.problem = "the job is blocked, possibly by a clone outside the project".into();
+        }
+    }
+}

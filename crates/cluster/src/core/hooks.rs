@@ -1,0 +1,73 @@
+//! Lets features take part in the core's commands, without the core naming them.
+//!
+//! Hooks run inside `MetaState::apply`, in the order of the list of features, and must be deterministic.
+
+use crate::core::branches::rows::PolicyOrigin;
+use crate::registry::REGISTERED;
+use crate::state::MetaState;
+use proto::{BranchId, Generation, NodeId, VolumeId};
+use schema::refusal::AdminRefusal;
+use std::collections::BTreeMap;
+
+/// Something that the current command has done. `at` is its timestamp in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Fact {
+    NodeRemoved(NodeId),
+    BranchRemoved(BranchId),
+    /// A snapshot or a rewind point has been sealed.
+    Sealed((BranchId, Generation)),
+    /// A scheduled snapshot has been sealed, and so has the rest of its group.
+    RunSealed {
+        at: u64,
+        volume: VolumeId,
+        origin: PolicyOrigin,
+    },
+    /// The seal of a scheduled snapshot is being aborted.
+    RunAborted {
+        volume: VolumeId,
+        origin: PolicyOrigin,
+    },
+    /// A client has closed one of the volume's snapshots.
+    ReaderLeft {
+        at: u64,
+        volume: VolumeId,
+    },
+}
+
+pub(crate) trait Hooks: Sync {
+    /// Fails if the feature has given the volume to a user, even though no guest may be attached.
+    fn check_unused(&self, _state: &MetaState, _volume: VolumeId) -> Result<(), AdminRefusal> {
+        Ok(())
+    }
+
+    /// Fails if the volume may not have another snapshot with these labels.
+    fn check_snapshot(
+        &self,
+        _state: &MetaState,
+        _volume: VolumeId,
+        _labels: &BTreeMap<String, String>,
+    ) -> Result<(), AdminRefusal> {
+        Ok(())
+    }
+
+    /// Updates the feature's rows. It cannot refuse, because the command has already changed the state.
+    fn on(&self, _state: &mut MetaState, _fact: Fact) {}
+}
+
+impl MetaState {
+    pub(crate) fn announce(&mut self, fact: Fact) {
+        REGISTERED.hooks.iter().for_each(|hooks| hooks.on(self, fact));
+    }
+
+    pub(crate) fn check_unused_by_features(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
+        REGISTERED.hooks.iter().try_for_each(|hooks| hooks.check_unused(self, volume))
+    }
+
+    pub(crate) fn check_snapshot_with_features(
+        &self,
+        volume: VolumeId,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<(), AdminRefusal> {
+        REGISTERED.hooks.iter().try_for_each(|hooks| hooks.check_snapshot(self, volume, labels))
+    }
+}

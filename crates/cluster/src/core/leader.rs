@@ -1,0 +1,268 @@
+//! The volatile state of the leader that all features share, and its responses to nodes and administrators.
+
+use crate::core::branches::consolidate::Consolidations;
+use crate::core::branches::seal::SealTracker;
+use crate::core::branches::seal::freeze::Freezes;
+use crate::core::calls::dry_run::DryRuns;
+use crate::core::calls::ids::{Caller, Proposal, ProposalKey, Token};
+use crate::core::calls::proposals::Waiter;
+use crate::core::calls::retries::Retries;
+use crate::core::calls::scope::Scope;
+use crate::core::clock::leader::{Clocks, Uptime};
+use crate::core::commands::answer::{AdminResponse, Response};
+use crate::core::jobs::progress::Progress;
+use crate::core::jobs::resyncs::Resyncs;
+use crate::core::membership::liveness::Liveness;
+use crate::core::membership::mounts::MountChecks;
+use crate::core::membership::rollback::RollbackCheck;
+use crate::core::placement::pacing::Pacing;
+use crate::core::placement::planner::Planner;
+use crate::core::placement::reservations::Reservations;
+use crate::core::recovery::requests::InventoryRequests;
+use crate::core::recovery::verify::Verifications;
+use crate::core::sessions::watch::Watch;
+use crate::service::ServiceEffect;
+use crate::state::MetaState;
+use proto::compat::FeatureLevel;
+use proto::control::{MetaRefusal, MetaResponse, WatchUpdate};
+use proto::space::MeasureResult;
+use proto::{BranchId, DriveId, Epoch, Generation, NodeId, Span, Time};
+use schema::refusal::AdminRefusal;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Something that has happened in the core. Every feature is told before the current event ends.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    BecameLeader,
+    /// A feature must now answer the calls that it has kept.
+    LostLeader,
+    /// A command that the leader proposed on its own initiative has been applied.
+    Applied {
+        key: ProposalKey,
+        response: Response,
+    },
+    /// A session cannot write because these drives are full. The feature `volumes` responds.
+    NeedSpace {
+        token: Token,
+        branch: BranchId,
+        epoch: Epoch,
+        drives: Vec<DriveId>,
+    },
+    /// The node `from` reports a measurement in the name of `node`. The feature `volumes` responds.
+    Measured {
+        token: Token,
+        from: NodeId,
+        node: NodeId,
+        measured: MeasureResult,
+    },
+    /// A session has answered whether its volume has changed since a rewind point. If not, its epoch is given.
+    IdleReport {
+        minute_ms: u64,
+        point: (BranchId, Generation),
+        unchanged_in: Option<Epoch>,
+    },
+}
+
+/// The core of the leader. Its state is volatile: a new leader rebuilds it from [`MetaState`] and
+/// heartbeats.
+#[derive(Debug, Default)]
+pub(crate) struct Core {
+    pub(crate) leader: bool,
+    /// When this metad became the leader.
+    pub(crate) leader_since: Time,
+    /// Since when this process has been listening without a stall. Missing heartbeats count only from this
+    /// time.
+    pub(crate) since: Time,
+    pub(crate) now: Time,
+    pub(crate) wall_ms: u64,
+    /// The cluster's feature level as of the current event.
+    pub(crate) level: Option<FeatureLevel>,
+    pub(crate) rollback: RollbackCheck,
+    pub(super) next_proposal: u64,
+    pub(crate) pending: BTreeMap<Proposal, Waiter>,
+    /// Internal proposals in flight. At most one is in flight for each key.
+    pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
+    /// The values of `internal`.
+    pub(super) internal_keys: BTreeSet<ProposalKey>,
+    /// The callers of the requests that await a response.
+    pub(crate) callers: BTreeMap<Token, Caller>,
+    pub(super) retries: Retries,
+    pub(crate) mounts: MountChecks,
+    pub(crate) effects: VecDeque<ServiceEffect>,
+    pub(crate) liveness: Liveness,
+    pub(crate) resyncs: Resyncs,
+    pub(crate) watch: Watch,
+    pub(crate) planner: Planner,
+    pub(crate) pacing: Pacing,
+    pub(super) seals: SealTracker,
+    pub(crate) freezes: Freezes,
+    /// For each volume with a rewind history, the first member of the group with which its point was last proposed.
+    pub(crate) proposed_with: BTreeMap<proto::VolumeId, proto::VolumeId>,
+    pub(crate) dry_runs: DryRuns,
+    pub(crate) consolidations: Consolidations,
+    pub(crate) reservations: Reservations,
+    pub(crate) clocks: Clocks,
+    pub(crate) uptime: Uptime,
+    pub(super) verifications: Verifications,
+    pub(super) next_damage_check: Time,
+    pub(crate) progress: Progress,
+    pub(crate) inventory: InventoryRequests,
+    pub(crate) notices: VecDeque<Notice>,
+    /// The results of administrators' commands that the dispatcher has yet to turn into responses.
+    pub(crate) results: VecDeque<(Token, Result<AdminResponse, AdminRefusal>)>,
+}
+
+impl Core {
+    pub(crate) fn take_over(&mut self, state: &MetaState) {
+        if self.rollback_evidence().is_some() {
+            return;
+        }
+        self.leader = true;
+        self.leader_since = self.now;
+        self.since = self.now;
+        self.liveness = Liveness::default();
+        self.resyncs = Resyncs::default();
+        self.planner = Planner::default();
+        self.pacing = Pacing::default();
+        self.consolidations = Consolidations::default();
+        self.reservations = Reservations::default();
+        self.clocks = Clocks::default();
+        self.verifications = Verifications::default();
+        self.progress = Progress::default();
+        self.inventory = InventoryRequests::default();
+        self.watch.reset(state);
+        self.rollback.on_became_leader(self.now, state);
+        self.notices.push_back(Notice::BecameLeader);
+    }
+
+    pub(crate) fn step_down(&mut self) {
+        self.leader = false;
+        self.internal.clear();
+        self.internal_keys.clear();
+        for token in [self.retries.abandon(), self.mounts.abandon()].concat() {
+            self.respond_to_node(token, MetaResponse::Unavailable);
+        }
+        self.abandon_seals();
+        self.rollback.on_lost_leader();
+        self.notices.push_back(Notice::LostLeader);
+    }
+
+    /// Every response passes through here, whichever handler has produced it. Its caller is then forgotten.
+    pub(crate) fn redact_refusals(&mut self) {
+        for effect in &mut self.effects {
+            if let ServiceEffect::RespondToAdmin { token, response } = effect
+                && let Some(caller) = self.callers.remove(token)
+                && let Some(scope) = Scope::of(&caller)
+                && let Some(Err(refusal)) = response
+            {
+                scope.redact_refusal(refusal);
+            }
+        }
+    }
+
+    /// Returns when the core next has work without any event.
+    pub(crate) fn next_wake(&self) -> Time {
+        if !self.leader {
+            return Time::NEVER;
+        }
+        if self.rollback.is_holding() {
+            // The held timers are overdue, and would wake the service without a pause.
+            return (self.now + Span::millis(20)).min(self.mounts.next_wake());
+        }
+        let timers = [
+            self.liveness.next_wake(),
+            self.planner.next_wake(),
+            self.watch.next_wake(),
+            self.seals.next_wake(),
+            self.freezes.next_wake(),
+            self.consolidations.next_wake(),
+            self.uptime.next_wake(),
+            self.mounts.next_wake(),
+            self.inventory.next_wake(),
+        ];
+        timers.into_iter().fold(Time::NEVER, Time::min)
+    }
+
+    pub(crate) fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
+        let internal = self.end_internal(proposal);
+        self.seals.ended(proposal);
+        if let Some(key) = internal {
+            self.notices.push_back(Notice::Applied { key, response: response.clone() });
+        }
+        let response = match response {
+            Response::Node(MetaResponse::RemoteSession(session))
+                if self.must_target_wait(state, &session) =>
+            {
+                Response::Node(MetaResponse::Refused(MetaRefusal::NotReady))
+            }
+            response => response,
+        };
+        match (self.pending.remove(&proposal), response) {
+            (Some(Waiter::Node(token)), Response::Node(response)) => self.respond_to_node(token, response),
+            (Some(Waiter::Attach(token, age)), Response::Node(mut response)) => {
+                // Heartbeats are not part of the replicated state, so only the leader can add this.
+                if let MetaResponse::Refused(MetaRefusal::AttachedElsewhere { in_use_ms_ago, .. }) =
+                    &mut response
+                {
+                    *in_use_ms_ago = age.map(Span::as_millis);
+                }
+                self.respond_to_node(token, response);
+            }
+            (Some(Waiter::Node(token)), Response::Internal(_)) => {
+                self.respond_to_node(token, MetaResponse::Ok)
+            }
+            (Some(Waiter::Admin(token)), Response::Admin(response)) => {
+                self.results.push_back((token, response));
+            }
+            (Some(Waiter::Internal) | None, _) => {}
+            (Some(waiter), response) => {
+                // The client reused a request ID for a different kind of request, so the cached response does
+                // not fit.
+                debug_assert!(!matches!(response, Response::Internal(_)), "internal response for {waiter:?}");
+                match waiter {
+                    Waiter::Node(token) | Waiter::Attach(token, _) => {
+                        self.respond_to_node(token, MetaResponse::Unavailable)
+                    }
+                    Waiter::Admin(token) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
+                    Waiter::Internal => {}
+                }
+            }
+        }
+    }
+
+    // Responses.
+
+    pub(crate) fn respond_to_node(&mut self, token: Token, response: MetaResponse) {
+        for retry in self.retries.end(token) {
+            self.respond_to_node(retry, response.clone());
+        }
+        self.callers.remove(&token);
+        self.effects.push_back(ServiceEffect::RespondToNode { token, response });
+    }
+    pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {
+        self.dry_runs.end(token);
+        self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
+    }
+    /// Answers a call whose handler has returned `Reply::Later`. The message must be of that call's type.
+    pub(crate) fn respond(&mut self, token: Token, message: &impl prost::Message) {
+        self.respond_to_admin(token, Ok(AdminResponse::Encoded(message.encode_to_vec())));
+    }
+    pub(crate) fn respond_not_leader(&mut self, token: Token) {
+        self.dry_runs.end(token);
+        self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: None });
+    }
+    pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {
+        self.effects.push_back(ServiceEffect::Push { node, update });
+    }
+
+    /// Delivers the results of the commands that dry runs have submitted.
+    pub(crate) fn finish_dry_runs(&mut self, state: &MetaState) {
+        while let Some((token, proposal)) = self.dry_runs.due.pop() {
+            match self.dry_runs.evaluate(token, state).1 {
+                Some(refused @ Response::Admin(Err(_))) => self.applied(state, proposal, refused),
+                Some(_) => self.applied(state, proposal, Response::Admin(Ok(AdminResponse::DryRunPassed))),
+                None => self.failed(proposal),
+            }
+        }
+    }
+}

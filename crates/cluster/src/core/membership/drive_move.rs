@@ -1,0 +1,177 @@
+//! Moves a drive to another node (`docs/decisions/0065-moving-drives.md`).
+//!
+//! The command repeats the checks that depend only on the state. The leader adds what it knows from heartbeats.
+//!
+//! Invariant: every replica keeps its incarnation, and none enters or leaves an in-sync set.
+
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::dispatch::Decision;
+use crate::core::leader::Core;
+use crate::core::membership::nodes::no_node;
+use crate::core::tables::Key;
+use crate::core::tables::changelog::Change;
+use crate::state::MetaState;
+use errors::{ErrorCode, Failure};
+use proto::pages::{ChunkPage, ChunkRun};
+use proto::{BranchId, Configuration, DriveId, Member, MemberState, MountId, NodeId};
+use schema::event::EventKind;
+use schema::refusal::AdminRefusal;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl MetaState {
+    /// Returns whether the drive is registered on a node other than `node`.
+    pub fn is_on_other_node(&self, drive: DriveId, node: NodeId) -> bool {
+        self.drives.get(&drive).is_some_and(|row| row.node != node)
+    }
+
+    /// Returns whether a device whose slices have these mount histories lacks a mount that the drive has had.
+    pub fn is_outdated_copy(&self, drive: DriveId, mounts: &BTreeMap<DriveId, Vec<MountId>>) -> bool {
+        self.slices_of(drive).filter(|slice| !self.awaits_inventory(*slice)).any(|slice| {
+            let has = |mount: &MountId| mounts.get(&slice).is_some_and(|history| history.contains(mount));
+            self.drives[&slice].rolled_back || !self.drives[&slice].mounts.last().is_none_or(has)
+        })
+    }
+
+    /// Returns whether every slice is down, or has not reported since a metadata restore.
+    pub fn is_out_of_use(&self, drive: DriveId) -> bool {
+        self.slices_of(drive).all(|slice| self.drive_down(slice) || self.awaits_inventory(slice))
+    }
+
+    pub(crate) fn apply_drive_move(
+        &mut self,
+        at: u64,
+        drive: DriveId,
+        to: NodeId,
+        mounts: &BTreeMap<DriveId, Vec<MountId>>,
+    ) -> Decision {
+        let slices = self.known_slices(drive)?;
+        let from = self.drives[&drive].node;
+        self.nodes.get(&to).ok_or_else(|| no_node(to))?;
+        if from == to {
+            return Ok(AdminResponse::Done);
+        }
+        if !self.is_out_of_use(drive) || self.is_outdated_copy(drive, mounts) {
+            return Err(AdminRefusal::DriveOnOtherNode { drive, node: from, name: self.node_name(from) });
+        }
+        let uptime_ms = self.uptime_ms();
+        let mut branches = BTreeSet::new();
+        for slice in slices {
+            // The drive stays down until its new node serves it.
+            let down = self.drive_down(slice).then_some(at);
+            let row = self.drives.get_mut(&slice).expect("listed above");
+            row.node = to;
+            row.down = down;
+            row.down_uptime_ms = uptime_ms;
+            row.changes += 1;
+            self.mark_dirty(Key::Drive(slice));
+            for branch in self.branches_on(slice).cloned().unwrap_or_default().into_keys() {
+                self.record_change(Change::RetentionList(slice, branch));
+                branches.insert(branch);
+            }
+        }
+        branches.into_iter().for_each(|branch| self.readdress_branch(at, branch));
+        self.record_change(Change::Nodes);
+        self.log_event(
+            at,
+            EventKind::DriveMoved { drive, from: self.node_name(from), to: self.node_name(to) },
+        );
+        Ok(AdminResponse::Done)
+    }
+
+    /// Points each member at the node that has its drive now, and returns whether any has changed. A member that
+    /// joins another one on a node becomes `Leaving`, so that the planner restores the copy on a further node.
+    pub(crate) fn readdress(&self, config: &mut Configuration) -> bool {
+        let mut has_changed = false;
+        for index in 0..config.members.len() {
+            let old = config.members[index].location;
+            let Some(row) = self.drives.get(&old.drive).filter(|row| row.node != old.node) else { continue };
+            let stays = |member: &Member| member.state == MemberState::InSync;
+            let is_second =
+                config.members.iter().any(|other| other.location.node == row.node && stays(other));
+            let member = &mut config.members[index];
+            member.location.node = row.node;
+            if is_second && stays(member) {
+                member.state = MemberState::Leaving;
+            }
+            has_changed = true;
+        }
+        has_changed
+    }
+
+    /// This bypasses `set_chunks`, which would take the old locations for removed replicas and have them erased.
+    fn readdress_branch(&mut self, at: u64, branch: BranchId) {
+        // Recovery compares the numbers and the epoch of a frozen branch with those on the drives.
+        let is_frozen = self.is_frozen(branch);
+        for page in 0..self.chunks[&branch].pages() {
+            // The chunks of a run differ only in their incarnations, so the first one stands for all.
+            let mut runs = self.chunks[&branch].page_runs(page);
+            let mut has_changed = false;
+            for ChunkRun { first, .. } in &mut runs {
+                if self.readdress(first) {
+                    first.number.0 += u64::from(first.number.0 > 0 && !is_frozen);
+                    has_changed = true;
+                }
+            }
+            if has_changed {
+                let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
+                chunks.put_page(page, ChunkPage::encode(runs));
+                self.mark_dirty(Key::Chunks(branch, page));
+            }
+        }
+        self.index.layouts.remove_branch(branch);
+        self.index.layouts.add(branch, self.chunks[&branch].layouts());
+        self.update_branch_health(at, branch);
+        if !is_frozen {
+            self.restart_session(branch);
+        }
+    }
+
+    /// Makes the branch's node open a new session, whose recovery fences and examines the drive in its new place. A
+    /// guest keeps its claim on the volume meanwhile, and resumes without an error.
+    fn restart_session(&mut self, branch: BranchId) {
+        let guest = self.branches[&branch].guest().map(|guest| guest.node);
+        let Some((node, epoch)) = guest.zip(self.next_epoch(branch)) else { return self.end_session(branch) };
+        self.branches.entry(branch).and_modify(|row| row.epoch = epoch);
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Fenced(node, branch, epoch));
+    }
+}
+
+impl Core {
+    /// Decides whether node `to` may adopt a drive on whose slices it has found these mount histories.
+    pub(crate) fn check_drive_move(
+        &self,
+        state: &MetaState,
+        drive: DriveId,
+        to: NodeId,
+        mounts: &BTreeMap<DriveId, Vec<MountId>>,
+    ) -> Result<(), AdminRefusal> {
+        if state.was_removed(drive) {
+            return Err(AdminRefusal::DriveRemoved { drive });
+        }
+        let Some(node) = state.drives().get(&drive).map(|row| row.node) else { return Ok(()) };
+        // This also holds for the drive's own node, because mounting an old copy would invalidate the original.
+        if state.is_outdated_copy(drive, mounts) {
+            let message = format!("The device is an outdated copy of drive {drive}");
+            let failure = Failure::new(ErrorCode::DRIVE_ON_OTHER_NODE, message)
+                .cause("the drive was mounted again after the copy was made")
+                .fix("add the original drive, or read the copy with blockctl recovery salvage");
+            return Err(failure.into());
+        }
+        if node == to {
+            return Ok(());
+        }
+        if !state.is_out_of_use(drive) || self.may_have_open(state, node, drive) {
+            return Err(AdminRefusal::DriveOnOtherNode { drive, node, name: state.node_name(node) });
+        }
+        Ok(())
+    }
+
+    /// Returns whether a running process of `node` may have mounted the drive, and so may grant read leases for it.
+    fn may_have_open(&self, state: &MetaState, node: NodeId, drive: DriveId) -> bool {
+        match self.liveness.current(self.now, state.settings().node_dead(), node) {
+            Some(_) => state.slices_of(drive).any(|slice| self.liveness.drive(node, slice).is_some()),
+            None => !state.node_down(node) || self.liveness.is_reached(self.now, state, node),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The state of drives and replicas according to the latest heartbeats, which can be ahead of the replicated state.
+
+use crate::core::leader::Core;
+use crate::core::membership::liveness::LastHeartbeat;
+use crate::state::MetaState;
+use proto::{BranchId, DriveId, Member, MemberState, NodeId};
+use schema::v1::{self, DriveState};
+use std::collections::BTreeSet;
+
+/// The current usability of a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Availability {
+    /// Its node has no recent heartbeat, or its drive is not serving.
+    Unreachable,
+    /// It is stale but its drive is serving, so a session can resync it.
+    Resyncing,
+    /// It may have lost writes that were acknowledged but not flushed.
+    InDoubt,
+    /// It has every acknowledged write.
+    Complete,
+}
+
+impl Core {
+    /// Returns the node's heartbeat if it is recent and its sender is still connected. The watch stream of a
+    /// process that has died closes at once, long before `node_dead` has passed.
+    pub(crate) fn current_report(&self, state: &MetaState, node: NodeId) -> Option<&LastHeartbeat> {
+        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), node)?;
+        (self.watch.watcher(node) == Some(heartbeat.process)).then_some(heartbeat)
+    }
+
+    /// Returns whether the drive's node is reporting, but not that the drive works.
+    pub(crate) fn is_unserved(&self, state: &MetaState, id: DriveId) -> bool {
+        let report = self.current_report(state, state.drives()[&id].node);
+        report.is_some_and(|report| !report.drives.iter().any(|d| d.drive == id && d.serving && !d.failed))
+    }
+
+    /// Returns whether the drive counts as up although no running process of its node reports that it serves.
+    pub(crate) fn is_unverified(&self, state: &MetaState, id: DriveId) -> bool {
+        if state.drive_down(id) {
+            return false;
+        }
+        let node = state.drives()[&id].node;
+        self.current_report(state, node).is_none()
+            || state.nodes()[&node].is_stopped()
+            || self.is_unserved(state, id)
+    }
+
+    /// Returns whether the drive's volumes are shown as degraded before it is marked down. A new leader first gives
+    /// the nodes time to find it, because every election would otherwise degrade all volumes.
+    pub(crate) fn is_suspect(&self, state: &MetaState, id: DriveId) -> bool {
+        self.is_unverified(state, id) && (self.has_listened_full_period(state) || self.is_unserved(state, id))
+    }
+
+    /// Returns the branches that have a replica on a suspect drive.
+    pub(crate) fn suspect_branches(&self, state: &MetaState) -> BTreeSet<BranchId> {
+        let suspect = state.index().uses.iter().filter(|(drive, _)| self.is_suspect(state, **drive));
+        suspect.flat_map(|(_, branches)| branches.keys().copied()).collect()
+    }
+
+    pub(crate) fn availability(&self, state: &MetaState, branch: BranchId, m: &Member) -> Availability {
+        let location = m.location;
+        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), location.node);
+        let status = heartbeat.and_then(|h| h.drives.iter().find(|d| d.drive == location.drive));
+        match status.filter(|s| s.serving && !s.failed && !state.drive_down(location.drive)) {
+            None => Availability::Unreachable,
+            Some(_) if m.state == MemberState::Stale => Availability::Resyncing,
+            Some(s) if s.in_doubt.contains(&branch) => Availability::InDoubt,
+            Some(_) => Availability::Complete,
+        }
+    }
+
+    /// Returns the capacity and used bytes of a drive. Usage is 0 until its node has reported.
+    pub(crate) fn space(&self, state: &MetaState, id: DriveId) -> (u64, u64) {
+        let drive = &state.drives()[&id];
+        self.liveness.space(drive.node, id).unwrap_or((drive.capacity, 0))
+    }
+
+    /// Returns the bytes that were added to a drive's device and that it does not use yet, as last reported.
+    pub(crate) fn grown_by(&self, state: &MetaState, id: DriveId) -> u64 {
+        self.liveness.drive(state.drives()[&id].node, id).map_or(0, |status| status.grown_by)
+    }
+
+    pub(crate) fn drive_view(&self, state: &MetaState, id: DriveId) -> v1::Drive {
+        let drive = &state.drives()[&id];
+        let node = state.nodes().get(&drive.node);
+        let down_since_ms = drive.down.or(node.and_then(|n| n.down).map(|d| d.0));
+        let label = if drive.rolled_back {
+            DriveState::RolledBack
+        } else if drive.mounts.is_empty() {
+            DriveState::Unconfirmed
+        } else if down_since_ms.is_some() {
+            DriveState::Down
+        } else if drive.retired || node.is_some_and(|n| n.drain) {
+            DriveState::Draining
+        } else {
+            DriveState::Up
+        };
+        let (capacity, used) = self.space(state, id);
+        v1::Drive {
+            id: id.0,
+            node: drive.node.0,
+            node_name: state.node_name(drive.node),
+            path: drive.path.clone(),
+            state: label.into(),
+            down_since_ms,
+            capacity,
+            used,
+            grown_by: self.grown_by(state, id),
+            replicas: state.replicas_on(id),
+            volumes: state.index().uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
+            bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
+            scrub_percent: self
+                .liveness
+                .drive(drive.node, id)
+                .filter(|s| s.serving)
+                .map(|s| s.scrub_percent.into()),
+            pool: state.pool_of(id).to_owned(),
+            media: state.media_of(id).map(v1::Media::from).unwrap_or_default().into(),
+            slices: Vec::new(),
+            hardware: state.backups().hardware(state.whole_drive(id)),
+            flush_micros: self.flush_latency(state, id).and_then(|span| u32::try_from(span.0 / 1000).ok()),
+            slow_flushes: state.is_slow(id),
+        }
+    }
+}

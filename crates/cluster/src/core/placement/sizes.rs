@@ -1,0 +1,155 @@
+//! Estimates the sizes of replicas from the drives' reports, and checks that the replicas of a move would fit.
+
+use crate::core::commands::command::Op;
+use crate::core::commands::total;
+use crate::core::jobs::rows::JobKind;
+use crate::core::leader::Core;
+use crate::core::placement::pools::{FailureDomain, Placement, PoolOp, PoolRefusal};
+use crate::state::MetaState;
+use proto::{BranchId, DriveId, VolumeId};
+use schema::refusal::AdminRefusal;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Returns `bytes * part / whole`.
+pub(crate) fn share(bytes: u64, part: u64, whole: u64) -> u64 {
+    u64::try_from(u128::from(bytes) * u128::from(part) / u128::from(whole.max(1))).unwrap_or(u64::MAX)
+}
+
+impl Core {
+    /// Builds the command that moves a volume, if the volume fits there. `None` keeps that part of its placement.
+    /// `used` is the size of one copy of its data in bytes, if the I/O layer knows it.
+    pub(crate) fn plan_move(
+        &self,
+        state: &MetaState,
+        volume: VolumeId,
+        pool: Option<String>,
+        domain: Option<FailureDomain>,
+        zones: Option<BTreeSet<String>>,
+        used: Option<u64>,
+    ) -> Result<Op, AdminRefusal> {
+        let old = state.placement(volume);
+        let to = Placement {
+            pool: pool.unwrap_or(old.pool),
+            domain: domain.unwrap_or(old.domain),
+            zones: zones.unwrap_or(old.zones),
+        };
+        // An unknown pool or zone must not be reported as a lack of space.
+        state.check_move(volume, &to)?;
+        self.check_move_capacity(state, volume, &to, used)?;
+        Ok(Op::Pools(PoolOp::Move { volume, to }))
+    }
+
+    /// Checks that the volume fits into the placement, beside the volumes that are already moving to its pool. `used`
+    /// is the size of one copy of its data. Without it, the size is estimated from the drives' usage.
+    pub(crate) fn check_move_capacity(
+        &self,
+        state: &MetaState,
+        volume: VolumeId,
+        to: &Placement,
+        used: Option<u64>,
+    ) -> Result<(), AdminRefusal> {
+        if state.volume_move(volume).is_some() {
+            return Ok(());
+        }
+        let one_copy = used.unwrap_or_else(|| self.estimate_copy(state, volume));
+        let need = bytes_misplaced(state, volume, to, one_copy);
+        let kinds = state.index().moves.iter().map(|job| state.jobs()[job].kind);
+        let arriving = kinds.filter(
+            |kind| matches!(kind, JobKind::MoveVolume { volume } if state.placement(*volume).pool == to.pool),
+        );
+        let promised = total(arriving.map(|kind| self.bytes_to_relocate(state, kind)));
+        self.check_fits(state, to, &BTreeSet::new(), (need, one_copy), promised)
+    }
+
+    /// Checks that the replicas on drives that are to join `pool` fit on the remaining drives of their own pools.
+    pub(crate) fn check_displaced(
+        &self,
+        state: &MetaState,
+        pool: &str,
+        drives: &BTreeSet<DriveId>,
+    ) -> Result<(), AdminRefusal> {
+        let mut needs: BTreeMap<Placement, u64> = BTreeMap::new();
+        for drive in drives {
+            for branch in state.branches_on(*drive).into_iter().flat_map(BTreeMap::keys) {
+                *needs.entry(state.branch_placement(*branch)).or_default() +=
+                    self.estimate_on(state, *drive, *branch);
+            }
+        }
+        needs.retain(|placement, _| placement.pool != pool);
+        for (placement, need) in &needs {
+            let others =
+                needs.iter().filter(|(other, _)| other.pool == placement.pool && *other != placement);
+            self.check_fits(state, placement, drives, (*need, *need), total(others.map(|(_, need)| *need)))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that `need` bytes fit without the drives `excluded`, if one failure domain can take at most `per_domain`
+    /// of them, and `promised` bytes of the free space are spoken for.
+    fn check_fits(
+        &self,
+        state: &MetaState,
+        placement: &Placement,
+        excluded: &BTreeSet<DriveId>,
+        (need, per_domain): (u64, u64),
+        promised: u64,
+    ) -> Result<(), AdminRefusal> {
+        let mut domains: BTreeMap<_, u64> = BTreeMap::new();
+        for (drive, row) in state.drives() {
+            if state.is_in_service(row) && state.allows(placement, *drive) && !excluded.contains(drive) {
+                let free = self.ungranted(state, *drive);
+                let sum = domains.entry(state.domain_of(placement, *drive)).or_default();
+                *sum = sum.saturating_add(free);
+            }
+        }
+        let unpromised = total(domains.values().copied()).saturating_sub(promised);
+        let free = total(domains.values().map(|free| per_domain.min(*free))).min(unpromised);
+        if need <= free {
+            return Ok(());
+        }
+        Err(PoolRefusal::NoCapacity { placement: placement.clone(), need, free }.into())
+    }
+
+    /// Estimates the bytes that a branch uses on a drive. Drives report only their largest replicas, so the others are
+    /// assumed to be of equal size.
+    fn estimate_on(&self, state: &MetaState, drive: DriveId, branch: BranchId) -> u64 {
+        let Some(status) = self.liveness.drive(state.drives()[&drive].node, drive) else { return 0 };
+        let own = || status.largest.iter().filter(|size| size.branch == branch);
+        let replicas =
+            state.branches_on(drive).and_then(|uses| uses.get(&branch)).map_or(0, |n| u64::from(*n));
+        let all_unlisted = state.replicas_on(drive).saturating_sub(status.largest.len() as u64);
+        let unlisted = replicas.saturating_sub(own().count() as u64).min(all_unlisted);
+        let rest = status.used.saturating_sub(total(status.largest.iter().map(|size| size.bytes)));
+        total(own().map(|size| size.bytes)).saturating_add(share(rest, unlisted, all_unlisted))
+    }
+
+    /// Estimates the size of one copy of all branches of a volume.
+    pub(crate) fn estimate_copy(&self, state: &MetaState, volume: VolumeId) -> u64 {
+        let of_branch = |branch| {
+            let drives = state.drives_of(branch).into_iter();
+            let raw = total(drives.map(|(drive, _)| self.estimate_on(state, drive, branch)));
+            raw / u64::from(state.branches()[&branch].class.copies)
+        };
+        total(state.branches_of(volume).map(of_branch))
+    }
+
+    /// Estimates the bytes that a volume's move or a pool change has yet to copy. Other jobs have none.
+    pub(crate) fn bytes_to_relocate(&self, state: &MetaState, kind: JobKind) -> u64 {
+        match kind {
+            JobKind::MoveVolume { volume } => {
+                bytes_misplaced(state, volume, &state.placement(volume), self.estimate_copy(state, volume))
+            }
+            JobKind::PoolChange => total(state.clearing_drives().flat_map(|drive| {
+                state.foreign_branches(drive).map(move |(branch, _)| self.estimate_on(state, drive, branch))
+            })),
+            _ => 0,
+        }
+    }
+}
+
+/// Estimates the bytes in the replicas that are misplaced under `placement`, from the size of one copy.
+fn bytes_misplaced(state: &MetaState, volume: VolumeId, placement: &Placement, one_copy: u64) -> u64 {
+    let chunks =
+        state.branches_of(volume).filter_map(|branch| state.chunks(branch)).map(|c| u64::from(c.count()));
+    share(one_copy, state.misplaced_replicas(volume, placement), chunks.sum())
+}

@@ -1,0 +1,459 @@
+//! Computes `blockctl status`: the health checks, the overall health, and whether the cluster would
+//! survive a node failure.
+//!
+//! The health of the metad group itself is known only to the I/O layer, which adds its own checks.
+
+use crate::core::branches::survey::Fault;
+use crate::core::commands::total;
+use crate::core::leader::Core;
+use crate::core::membership::rows::{DownCause, Fill};
+use crate::core::placement::planner::DriveConditions;
+use crate::core::placement::planner::capacity::{Branches, Capacity};
+use crate::core::placement::pools::rules::Placements;
+use crate::features::health::overcommit::{RawSizes, capacity_check};
+use crate::features::health::reports::{report_checks, stall_checks};
+use crate::features::hosts::pools::{media_check, misplaced_check};
+use crate::features::keys;
+use crate::registry::View;
+use crate::state::MetaState;
+use errors::health_codes;
+use proto::text::{abbreviate, count as counted, format_size};
+use proto::{BranchId, DriveId};
+use schema::procedure::{Claim, Procedure};
+use schema::refusal::AdminRefusal;
+use schema::v1::{self, Health, HealthCheck};
+use std::collections::BTreeSet;
+
+/// The surveys of all branches, summed. The counts are numbers of branches.
+#[derive(Default)]
+struct Totals {
+    degraded: u32,
+    /// The degraded branches that `blockctl volume list` shows, which excludes the trash and hidden branches.
+    degraded_listed: u32,
+    /// The other listed branches that have lost data, or have a replica on a suspect drive.
+    suspect_listed: u32,
+    /// Branches that are readable but have a chunk below `min_in_sync`.
+    waiting: u32,
+    unavailable: u32,
+    /// The names of the branches that run on one of their several copies.
+    single: Vec<String>,
+    /// One more node failure would make some chunk unreadable or unwritable.
+    fragile: bool,
+    /// Since when any branch has been unhealthy (Unix ms).
+    since: Option<u64>,
+    /// Resync bytes remaining.
+    left: u64,
+    /// Resync bytes per second.
+    rate: u64,
+    /// The capacity for rebuilding the replicas on drives that are down.
+    room: Capacity,
+    /// The sum of the sizes of all branches in bytes.
+    provisioned: u64,
+    /// The volumes that have one copy for lack of nodes.
+    unreplicated: u32,
+    raw_sizes: RawSizes,
+}
+
+pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusal> {
+    let View { core, state, .. } = *view;
+    let cluster = state.header().cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
+    let conditions = core.conditions(state);
+    let placements = Placements::of(state);
+    let totals = totals(core, state, &conditions, &placements);
+    let mut checks = Vec::new();
+    frozen_checks(state, &mut checks);
+    checks.extend(crate::core::recovery::damage::checks(state));
+    checks.extend(keys::missing_keys_check(state));
+    stall_checks(core, state, &mut checks);
+    volume_checks(&totals, &mut checks);
+    checks.extend(unreplicated_check(totals.unreplicated));
+    checks.extend(misplaced_check(state, &placements));
+    checks.extend(media_check(state));
+    checks.extend(crate::core::membership::liveness::speed::slow_drive_check(state));
+    node_checks(core, state, &conditions, &placements, &mut checks);
+    checks.extend(maintenance_checks(state));
+    drive_checks(core, state, &conditions, &placements, &mut checks);
+    growth_checks(core, state, &mut checks);
+    report_checks(core, state, &mut checks);
+    core.comparison_checks(state, &mut checks);
+    core.clock_check(&mut checks);
+    checks.extend(core.versions_check());
+    view.feature_checks(&mut checks);
+    let space: Vec<(u64, u64)> = state.drives().keys().map(|d| core.space(state, *d)).collect();
+    let capacity = total(space.iter().map(|s| s.0));
+    let used = total(space.iter().map(|s| s.1));
+    checks.extend(capacity_check(state, totals.raw_sizes, capacity, used));
+    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    Ok(v1::ClusterStatus {
+        cluster: cluster.id.0.to_be_bytes().to_vec(),
+        name: cluster.name.clone(),
+        health: checks.iter().map(|c| c.health).max().unwrap_or(Health::Ok.into()),
+        survives_one_node: !totals.fragile,
+        checks,
+        nodes: count(state.nodes().len()),
+        nodes_up: count(state.nodes().values().filter(|n| n.down.is_none()).count()),
+        drives: count(state.whole_drives().count()),
+        drives_up: count(
+            state.whole_drives().filter(|d| state.slices_of(*d).all(|s| !state.drive_down(s))).count(),
+        ),
+        volumes: count(state.volumes().len()),
+        volumes_unhealthy: totals.degraded_listed + totals.suspect_listed,
+        capacity,
+        used,
+        provisioned: totals.provisioned,
+        resync_left: totals.left,
+        resync_rate: totals.rate,
+        rebuild_pace: v1::RebuildPace::from(state.settings().rebuild_pace).into(),
+        rebuild_share_percent: core.rebuild_share_percent(state).into(),
+        // metad adds the state of the Raft group.
+        ..Default::default()
+    })
+}
+
+fn totals(core: &Core, state: &MetaState, conditions: &DriveConditions, placements: &Placements) -> Totals {
+    let room = core.capacity_without(state, conditions, &conditions.down, Branches::All(placements));
+    let mut totals = Totals { room, ..Totals::default() };
+    // A lookup for each volume would take several times as long as this walk through both in order.
+    let mut listed = Vec::from_iter(state.volumes().values().map(|volume| volume.branch));
+    listed.sort();
+    let mut remaining = listed.iter().peekable();
+    for (branch, row) in state.branches() {
+        totals.fragile |= row.class.copies == 1;
+        totals.provisioned = totals.provisioned.saturating_add(row.geometry.size);
+        if remaining.next_if_eq(&branch).is_some() {
+            totals.unreplicated += u32::from(row.class.automatic && row.class.copies == 1);
+            totals.raw_sizes.add(row);
+        }
+    }
+    let mut suspect = core.suspect_branches(state);
+    suspect.extend(state.damage().keys().filter(|branch| state.is_damaged(**branch)));
+    let mut fewest_copies = u8::MAX;
+    for (branch, row, survey) in state.survey_all() {
+        if survey.degraded > 0 {
+            suspect.remove(&branch);
+        }
+        let is_listed = listed.binary_search(&branch).is_ok();
+        totals.degraded += u32::from(survey.degraded > 0);
+        totals.degraded_listed += u32::from(survey.degraded > 0 && is_listed);
+        totals.unavailable += u32::from(survey.unavailable > 0);
+        totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
+        totals.single.extend((survey.single > 0).then(|| state.branch_name(branch)));
+        totals.fragile |= survey.fragile > 0;
+        totals.since = totals.since.into_iter().chain(row.unhealthy_since).min();
+        if let Some(status) = core.session_status(branch, row) {
+            totals.rate += status.resync_rate;
+            if status.resync_left > 0 && (conditions.down.is_empty() || can_resync(state, branch)) {
+                totals.left += status.resync_left;
+                fewest_copies = fewest_copies.min(survey.min_usable);
+            }
+        }
+    }
+    // A session counts a chunk in full until it has compared it, although most of a thin volume is empty.
+    let used = total(state.drives().keys().map(|drive| core.space(state, *drive).1));
+    totals.left = totals.left.min(used / u64::from(fewest_copies.max(1)));
+    for branch in suspect {
+        totals.suspect_listed += u32::from(listed.binary_search(&branch).is_ok());
+    }
+    totals
+}
+
+fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
+    let mut add = |n: u32, health: Health, code: &str, text: String, action: &str| {
+        if n > 0 {
+            let code = code.to_owned();
+            let action = action.to_owned();
+            checks.push(HealthCheck { health: health.into(), code, text, since_ms: totals.since, action });
+        }
+    };
+    add(
+        totals.unavailable,
+        Health::Err,
+        health_codes::VOLUME_UNAVAILABLE,
+        format!("{} with data that has no reachable in-sync replica", counted(totals.unavailable, "volume")),
+        "start the nodes that are down; if they are lost for good, see blockctl recovery accept-stale",
+    );
+    add(
+        totals.waiting,
+        Health::Err,
+        health_codes::VOLUME_BELOW_MIN,
+        format!("{} with too few in-sync replicas; writes are blocked", counted(totals.waiting, "volume")),
+        "start the nodes that are down, or wait for resync",
+    );
+    add(
+        u32::try_from(totals.single.len()).unwrap_or(u32::MAX),
+        Health::Warn,
+        health_codes::VOLUME_SINGLE_COPY,
+        format!(
+            "{} running on a single copy: {}",
+            counted(totals.single.len(), "volume"),
+            abbreviate(&totals.single)
+        ),
+        "one more failure can lose data; start the nodes that are down, or wait for resync",
+    );
+    let action = match (totals.left, totals.rate) {
+        (0, _) => totals.room.describe(
+            "replicas will be resynced, or rebuilt after down_out".to_owned(),
+            "start the nodes that are down",
+        ),
+        (left, 0) => format!("resync: up to {} left", format_size(left)),
+        (left, rate) => format!("resync: up to {} left, {} s", format_size(left), left.div_ceil(rate)),
+    };
+    let unlisted = match totals.degraded - totals.degraded_listed {
+        0 => String::new(),
+        n => format!(", including {n} in the trash or hidden"),
+    };
+    add(
+        totals.degraded,
+        Health::Warn,
+        health_codes::VOLUME_DEGRADED,
+        format!("{} degraded{unlisted}", counted(totals.degraded, "volume")),
+        &action,
+    );
+}
+
+fn node_checks(
+    core: &Core,
+    state: &MetaState,
+    conditions: &DriveConditions,
+    placements: &Placements,
+    checks: &mut Vec<HealthCheck>,
+) {
+    for (id, node) in state.nodes() {
+        let Some((since, cause)) = node.down.filter(|_| node.maintenance_ms.is_none()) else { continue };
+        if let Some(left) = core.hold_down_left(state, *id) {
+            checks.push(HealthCheck {
+                health: Health::Warn.into(),
+                code: health_codes::NODE_FLAPPING.into(),
+                text: format!("Node {} has gone down {} times in a row", node.name, state.flap_count(*id)),
+                since_ms: Some(since),
+                action: format!(
+                    "it will be marked up in {} s if it stays reachable; check its log and network",
+                    left.as_millis().div_ceil(1000)
+                ),
+            });
+            continue;
+        }
+        let left = core.seconds_until_out(state, node.down_uptime_ms);
+        let drives = state.drives().iter().filter(|(_, d)| d.node == *id).map(|(d, _)| *d).collect();
+        let room = (!conditions.mass_failure)
+            .then(|| core.capacity_to_evacuate(state, conditions, &drives, placements));
+        let plan = match left {
+            0 => "rebuilding its replicas on other nodes".to_owned(),
+            s => format!("rebuild on other nodes starts in {s} s unless it returns"),
+        };
+        let action = match room {
+            None => "rebuild is paused: more than a third of the nodes are down".to_owned(),
+            Some(room) if room.chunks == 0 => {
+                "no replicas need rebuilding: start the node, or remove it".to_owned()
+            }
+            Some(room) => room.describe(plan, &format!("start {}", node.name)),
+        };
+        checks.push(HealthCheck {
+            health: Health::Warn.into(),
+            code: health_codes::NODE_DOWN.into(),
+            text: match cause {
+                DownCause::Stopped => format!("Node {} was stopped", node.name),
+                DownCause::NoHeartbeat | DownCause::Isolated => format!("Node {} is down", node.name),
+            },
+            since_ms: Some(since),
+            action,
+        });
+    }
+}
+
+/// Adds a check for each drive whose device has been enlarged.
+fn growth_checks(core: &Core, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+    for (id, drive) in state.drives().iter().filter(|(id, _)| core.grown_by(state, **id) > 0) {
+        let node = state.node_name(drive.node);
+        let unused = format_size(core.grown_by(state, *id));
+        checks.push(HealthCheck {
+            health: Health::Warn.into(),
+            code: health_codes::DRIVE_GROWN.into(),
+            text: format!(
+                "Drive {id} on node {node} does not use the {unused} that were added to its device"
+            ),
+            since_ms: None,
+            action: format!("to use the space: blockctl drive grow {id}"),
+        });
+    }
+}
+
+/// Describes a drive that is marked down. Heartbeats omit a drive until it is mounted, which can take minutes.
+fn outage_of(core: &Core, state: &MetaState, drive: DriveId) -> &'static str {
+    let node = state.drives()[&drive].node;
+    let failed = state.slices_of(drive).any(|id| core.liveness.drive(node, id).is_some_and(|s| s.failed));
+    if failed { "has failed" } else { "has failed, or is still being mounted" }
+}
+
+/// Returns the slice of the drive that has the most serious problem.
+fn worst_slice(core: &Core, state: &MetaState, drive: DriveId) -> DriveId {
+    let seriousness = |id: &DriveId| {
+        let row = &state.drives()[id];
+        let bad_blocks = core.may_have_repairs(state, *id);
+        let outage = (row.rolled_back, row.down.is_some(), core.is_unserved(state, *id));
+        (outage, row.fill.map(|(fill, _)| (fill, core.space(state, *id).1)), bad_blocks)
+    };
+    state.slices_of(drive).max_by_key(seriousness).unwrap_or(drive)
+}
+
+/// Adds at most one check per drive, for its most serious problem.
+fn drive_checks(
+    core: &Core,
+    state: &MetaState,
+    conditions: &DriveConditions,
+    placements: &Placements,
+    checks: &mut Vec<HealthCheck>,
+) {
+    for whole in state.whole_drives() {
+        let id = &worst_slice(core, state, whole);
+        let drive = &state.drives()[id];
+        let name = format!("Drive {whole} on node {}", state.node_name(drive.node));
+        let mut since_ms = drive.down;
+        let found = if drive.rolled_back {
+            Some((
+                Health::Err,
+                health_codes::DRIVE_ROLLED_BACK,
+                "was restored from an image or copied".to_owned(),
+                format!(
+                    "the drive is not in use; add a replacement with blockctl drive add, then run \
+                     drive drain {whole} and drive remove {whole}"
+                ),
+            ))
+        } else if drive.down.is_some() {
+            let when = if conditions.out.contains(id) { "" } else { " after down_out" };
+            Some((
+                Health::Warn,
+                health_codes::DRIVE_DOWN,
+                outage_of(core, state, whole).to_owned(),
+                core.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect(), placements)
+                    .describe(
+                        format!("its replicas are rebuilt on other drives{when}"),
+                        "replace the drive (blockctl drive replace)",
+                    ),
+            ))
+        } else if core.is_unserved(state, *id) {
+            let action = "this is normal for a few seconds after blockd starts; otherwise see its log";
+            Some((
+                Health::Warn,
+                health_codes::DRIVE_NOT_SERVING,
+                "is not serving".to_owned(),
+                action.to_owned(),
+            ))
+        } else if let Some((fill, since)) = drive.fill {
+            since_ms = Some(since);
+            let (capacity, used) = core.space(state, *id);
+            let percent = used.saturating_mul(100).div_ceil(capacity.max(1));
+            let subject = if state.slices_of(whole).count() > 1 { "has a slice that is" } else { "is" };
+            Some(fill_check(subject, fill, percent, state.settings().full_percent))
+        } else if core.may_have_repairs(state, *id) {
+            let action = "blockd rewrites each block of which another replica has an intact copy";
+            Some((
+                Health::Warn,
+                health_codes::DRIVE_BAD_BLOCKS,
+                "has bad blocks".to_owned(),
+                action.to_owned(),
+            ))
+        } else {
+            None
+        };
+        if let Some((health, code, problem, action)) = found {
+            checks.push(HealthCheck {
+                health: health.into(),
+                code: code.into(),
+                text: format!("{name}{} {problem}", state.backups().hardware_note(whole)),
+                since_ms,
+                action,
+            });
+        }
+    }
+}
+
+/// Returns whether the branch has a stale replica on a drive that is up. The others cannot be resynced yet.
+fn can_resync(state: &MetaState, branch: BranchId) -> bool {
+    state
+        .survey(branch)
+        .faults
+        .keys()
+        .any(|(drive, fault)| *fault == Fault::Stale && !state.drive_down(*drive))
+}
+
+/// Returns a warning for each node in maintenance. It takes the place of `NODE_DOWN`.
+fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
+    state.nodes().values().filter(|node| node.maintenance_ms.is_some()).map(|node| HealthCheck {
+        health: Health::Warn.into(),
+        code: health_codes::NODE_MAINTENANCE.into(),
+        text: format!(
+            "Node {} is {}in maintenance",
+            node.name,
+            if node.down.is_some() { "down and " } else { "" }
+        ),
+        since_ms: node.maintenance_ms,
+        action: match node.maintenance_ms.and_then(|since| maintaining_job(state, since)) {
+            Some(job) => format!("job j{job} ends the maintenance by itself"),
+            None => format!(
+                "its replicas are not rebuilt until you run blockctl node maintenance off {}",
+                node.name
+            ),
+        },
+    })
+}
+
+/// Returns the running procedure that has started a maintenance at `since_ms`.
+fn maintaining_job(state: &MetaState, since_ms: u64) -> Option<u64> {
+    let mut running = state.backups().values::<Procedure>().filter(|job| job.is_running());
+    running.find(|job| job.targets.iter().any(|node| node.claim == Claim::Since(since_ms))).map(|job| job.id)
+}
+
+/// Warns of volumes that have one copy for lack of nodes. An administrator who chose one copy needs no warning.
+fn unreplicated_check(volumes: u32) -> Option<HealthCheck> {
+    (volumes > 0).then(|| HealthCheck {
+        health: Health::Warn.into(),
+        code: health_codes::VOLUME_NOT_REPLICATED.into(),
+        text: format!("{} stored on one node only", counted(volumes, "volume")),
+        since_ms: None,
+        action: "add a drive on another node, and a second copy is created automatically".into(),
+    })
+}
+
+fn fill_check(subject: &str, fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {
+    let (health, code) = match fill {
+        Fill::Warn => (Health::Warn, health_codes::DRIVE_USAGE_HIGH),
+        Fill::Critical => (Health::Err, health_codes::DRIVE_NEARLY_FULL),
+        Fill::Full => (Health::Err, health_codes::DRIVE_FULL),
+    };
+    let action = match fill {
+        Fill::Full => "writes that allocate space on it fail with ENOSPC".to_owned(),
+        _ => format!("allocations will fail at {full}%"),
+    };
+    (health, code, format!("{subject} {percent}% full"), format!("{action}: free space, or add drives"))
+}
+
+/// Adds the checks that follow a metadata restore: frozen volumes and found volumes.
+fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
+    let Some(r) = state.recovery() else { return };
+    let mut add = |health: Health, code: &str, text, action| {
+        let code = code.to_owned();
+        let since_ms = Some(r.restored_ms);
+        checks.push(HealthCheck { health: health.into(), code, text, since_ms, action });
+    };
+    if !state.frozen().is_empty() {
+        let unreported = state.unreported_drives().len();
+        let text = format!("{} frozen after a metadata restore", counted(state.frozen().len(), "volume"));
+        let action = match unreported {
+            0 => "see blockctl volume list and blockctl volume show".to_owned(),
+            n => format!("start the nodes whose drives have not reported their replicas ({n} missing)"),
+        };
+        add(Health::Err, health_codes::VOLUME_FROZEN, text, action);
+    }
+    let unknown: BTreeSet<BranchId> = state
+        .found_replicas()
+        .keys()
+        .map(|(b, _)| *b)
+        .filter(|b| !state.branches().contains_key(b))
+        .collect();
+    if !unknown.is_empty() {
+        let text =
+            format!("{} found on the drives but missing from the metadata", counted(unknown.len(), "volume"));
+        add(Health::Warn, health_codes::VOLUME_FOUND, text, "see blockctl drive list --orphans".to_owned());
+    }
+}

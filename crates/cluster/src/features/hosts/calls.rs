@@ -1,0 +1,183 @@
+//! The handlers of the calls for nodes and drives. metad serves the calls that send orders to a host.
+//!
+//! Only administrators of the cluster may make the changes, so no option needs a privilege. The reads that a project's
+//! members may make name no volume, so nothing is filtered.
+
+use super::Leader;
+use super::ok_to_stop::stop_view;
+use super::slices::whole_drive_view;
+use super::status::node_view;
+use crate::core::calls::call::{Call, Reply, Result};
+use crate::core::calls::finish;
+use crate::core::calls::lookup::find_node;
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::command::Op;
+use crate::core::membership::nodes::no_node;
+use crate::registry::{Context, Registry, View};
+use proto::{DriveId, NodeId};
+use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::{rpc, v1};
+
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    registry.read(rpc::ListNodes, list_nodes);
+    registry.read(rpc::ShowNode, show_node);
+    registry.read(rpc::CheckStop, check_stop);
+    registry.change(rpc::AddNode, add_node, added_node);
+    registry.change(rpc::DrainNode, drain_node, finish::drain);
+    registry.change(rpc::RemoveNode, remove_node, finish::done);
+    registry.change(rpc::RenameNode, rename_node, finish::done);
+    registry.change(rpc::ReadmitNode, readmit_node, finish::done);
+    registry.change(rpc::SetMaintenance, set_maintenance, maintained_node);
+
+    registry.read(rpc::ListDrives, list_drives);
+    registry.read(rpc::ShowDrive, show_drive);
+    registry.change(rpc::AddDrive, add_drive, finish::done);
+    registry.change(rpc::DrainDrive, drain_drive, finish::drain);
+    registry.change(rpc::RemoveDrive, remove_drive, finish::done);
+    registry.change(rpc::Balance, balance, finish::job);
+}
+
+fn list_nodes(view: &View, _: &Call, _: v1::ListNodesRequest) -> Result<v1::Nodes> {
+    let nodes = view.state.nodes().keys().map(|node| node_view(view.core, view.state, *node)).collect();
+    Ok(v1::Nodes { nodes })
+}
+
+fn show_node(view: &View, _: &Call, request: v1::ShowNodeRequest) -> Result<v1::Node> {
+    Ok(node_view(view.core, view.state, find_node(view.state, &request.node)?))
+}
+
+/// Covers only the volumes. metad adds the needs of its quorum.
+fn check_stop(view: &View, _: &Call, request: v1::CheckStopRequest) -> Result<v1::StopCheck> {
+    Ok(stop_view(view.core, view.state, find_node(view.state, &request.node)?))
+}
+
+fn add_node(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::AddNodeRequest,
+) -> Result<Reply<v1::Node>> {
+    Ok(Reply::Propose(Op::NodeAdd {
+        name: request.name,
+        zone: request.zone,
+        address: request.data_address,
+        // Zero lets the first host that enrolls as this node claim it.
+        identity: 0,
+    }))
+}
+
+fn added_node(view: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::Node>> {
+    let AdminResponse::NodeAdded { node, .. } = output else { return Err(AdminRefusal::OutcomeUnknown) };
+    // By the time of a retry, the node may have been removed.
+    if !view.state.nodes().contains_key(node) {
+        return Err(no_node(*node));
+    }
+    Ok(Some(node_view(view.core, view.state, *node)))
+}
+
+fn drain_node(
+    _: &mut Leader,
+    cx: &mut Context,
+    _: &Call,
+    request: v1::DrainNodeRequest,
+) -> Result<Reply<v1::DrainResponse>> {
+    let node = find_node(cx.state, &request.node)?;
+    Ok(Reply::Propose(Op::NodeDrain { node, drain: request.drain }))
+}
+
+fn remove_node(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::RemoveNodeRequest,
+) -> Result<Reply<v1::Done>> {
+    let node = find_node(cx.state, &request.node)?;
+    if let Some(until) = cx.core.wait_for_node(cx.state, call, node) {
+        return Ok(Reply::Wait(until));
+    }
+    Ok(Reply::Propose(Op::NodeRemove { node }))
+}
+
+fn rename_node(
+    _: &mut Leader,
+    cx: &mut Context,
+    _: &Call,
+    request: v1::RenameNodeRequest,
+) -> Result<Reply<v1::Done>> {
+    let node = find_node(cx.state, &request.node)?;
+    Ok(Reply::Propose(Op::NodeRename { node, from: cx.state.node_name(node), to: request.to }))
+}
+
+fn readmit_node(
+    _: &mut Leader,
+    cx: &mut Context,
+    _: &Call,
+    request: v1::ReadmitNodeRequest,
+) -> Result<Reply<v1::Done>> {
+    let node = find_node(cx.state, &request.node)?;
+    Ok(Reply::Propose(Op::NodeReadmit { node }))
+}
+
+fn set_maintenance(
+    _: &mut Leader,
+    cx: &mut Context,
+    _: &Call,
+    request: v1::SetMaintenanceRequest,
+) -> Result<Reply<v1::Node>> {
+    let node = find_node(cx.state, &request.node)?;
+    Ok(Reply::Propose(Op::NodeMaintenance { node, on: request.on }))
+}
+
+fn maintained_node(view: &View, call: &Call, _: &AdminResponse) -> Result<Option<v1::Node>> {
+    let node = find_node(view.state, &call.message(rpc::SetMaintenance)?.node)?;
+    Ok(Some(node_view(view.core, view.state, node)))
+}
+
+fn list_drives(view: &View, _: &Call, _: v1::ListDrivesRequest) -> Result<v1::Drives> {
+    let drives = view.state.whole_drives().map(|drive| whole_drive_view(view.core, view.state, drive));
+    Ok(v1::Drives { drives: drives.collect() })
+}
+
+fn show_drive(view: &View, _: &Call, request: v1::ShowDriveRequest) -> Result<v1::Drive> {
+    let drive = DriveId(request.drive);
+    if !view.state.drives().contains_key(&drive) {
+        return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
+    }
+    Ok(whole_drive_view(view.core, view.state, drive))
+}
+
+fn add_drive(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::AddDriveToNodeRequest,
+) -> Result<Reply<v1::Done>> {
+    Ok(Reply::Propose(Op::DriveAdd {
+        node: NodeId(request.node),
+        drive: DriveId(request.drive),
+        capacity: request.capacity,
+        path: request.path,
+    }))
+}
+
+fn drain_drive(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::DrainDriveRequest,
+) -> Result<Reply<v1::DrainResponse>> {
+    Ok(Reply::Propose(Op::DriveRetire { drive: DriveId(request.drive), retire: request.drain }))
+}
+
+fn remove_drive(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::RemoveDriveRequest,
+) -> Result<Reply<v1::Done>> {
+    Ok(Reply::Propose(Op::DriveRemove { drive: DriveId(request.drive) }))
+}
+
+fn balance(_: &mut Leader, _: &mut Context, _: &Call, _: v1::BalanceRequest) -> Result<Reply<v1::Job>> {
+    Ok(Reply::Propose(Op::Balance))
+}

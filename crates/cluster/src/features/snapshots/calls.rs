@@ -1,0 +1,197 @@
+//! The handlers of the calls in `snapshots.proto`. Those for policies and quotas are in `policy/calls.rs`.
+
+use super::Leader;
+use super::status::{cold_snapshot_views, snapshot_view, snapshot_views};
+use crate::core::branches::rows::SnapshotState;
+use crate::core::branches::seal::commands::GROUP_MAX;
+use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty, required_name};
+use crate::core::calls::finish;
+use crate::core::calls::lookup::{find_snapshot, find_volume};
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::command::{Op, SnapshotItem};
+use crate::core::sessions::in_use::Part;
+use crate::registry::{Context, Registry, View};
+use crate::state::MetaState;
+use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::request::parse_id;
+use schema::roles::privileges::{ERASE, FORCE, PROTECT};
+use schema::{marks, rpc, v1};
+
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    registry.change(rpc::CreateSnapshots, create, when_sealed).issues_numbers();
+    registry.read(rpc::ListSnapshots, list);
+    registry.read(rpc::ShowSnapshot, show);
+    registry.change(rpc::RenameSnapshot, rename, finish::done);
+    registry.change(rpc::DeleteSnapshot, delete, finish::done);
+    registry.change(rpc::ProtectSnapshot, protect, finish::done);
+    registry.change(rpc::LabelSnapshot, label, finish::done);
+    registry.act(rpc::AwaitFreeze, await_freeze);
+}
+
+fn create(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::CreateSnapshotsRequest,
+) -> Result<Reply<v1::Snapshots>> {
+    if !request.ids.is_empty() && request.ids.len() != request.names.len() {
+        return Err(invalid("give either one id per snapshot or no ids"));
+    }
+    // The command checks this too, but a waiting call examines all its names after every event.
+    if request.names.len() > GROUP_MAX {
+        return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
+    }
+    if request.protect_until_ms > 0 {
+        call.require(PROTECT)?;
+    }
+    let labels = call.stored_labels(request.labels, request.marks.as_ref())?;
+    let mut items = Vec::new();
+    for (index, name) in request.names.into_iter().enumerate() {
+        let id = match request.ids.get(index) {
+            Some(imported) => parse_id("a snapshot id", imported)?,
+            None => call.inputs.random_id(index),
+        };
+        let volume = find_volume(cx.state, &name.volume)?;
+        items.push(SnapshotItem {
+            volume,
+            branch: cx.state.volumes()[&volume].branch,
+            name: name.snapshot,
+            id,
+        });
+    }
+    let op = Op::SnapshotCreate { items: items.clone(), labels, protect_until_ms: request.protect_until_ms };
+    cx.core.propose_seal(cx.state, call, &items, op)
+}
+
+/// Responds once all new snapshots are sealed, or any is gone.
+fn when_sealed(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Snapshots>> {
+    let AdminResponse::SnapshotsStarted { keys } = output else { return Err(AdminRefusal::OutcomeUnknown) };
+    let state = view.state;
+    if view.core.awaits_mark(state, keys) {
+        return Ok(None);
+    }
+    let Some(rows) = keys.iter().map(|key| state.snapshots().get(key)).collect::<Option<Vec<_>>>() else {
+        let mut names = Vec::from_iter(keys.iter().map(|(branch, _)| state.branch_name(*branch)));
+        call.hide(&mut names);
+        return Err(AdminRefusal::SealAborted { names });
+    };
+    if rows.iter().any(|row| row.state != SnapshotState::Sealed) {
+        return Ok(None);
+    }
+    let snapshots = keys.iter().filter_map(|key| snapshot_view(state, *key)).collect();
+    // By the time of a retry, a volume may have left the caller's project.
+    Ok(Some(visible(state, call, snapshots)))
+}
+
+/// Removes the snapshots, and the names of the clones, that the caller may not see.
+fn visible(state: &MetaState, call: &Call, mut snapshots: Vec<v1::Snapshot>) -> v1::Snapshots {
+    snapshots.retain(|snapshot| snapshot.name.as_ref().is_some_and(|name| call.sees(state, &name.volume)));
+    call.hide(snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
+    v1::Snapshots { snapshots }
+}
+
+fn list(view: &View, call: &Call, request: v1::ListSnapshotsRequest) -> Result<v1::Snapshots> {
+    let volume = non_empty(request.volume).map(|name| find_volume(view.state, &name)).transpose()?;
+    let mut snapshots = snapshot_views(view.state, volume);
+    if request.include_cold {
+        snapshots.extend(cold_snapshot_views(view.state, volume));
+    }
+    Ok(visible(view.state, call, snapshots))
+}
+
+fn show(view: &View, call: &Call, request: v1::ShowSnapshotRequest) -> Result<v1::Snapshot> {
+    let (key, _) = find_snapshot(view.state, &required_name(request.name)?)?;
+    let mut snapshot = snapshot_view(view.state, key).expect("the snapshot was just found");
+    call.hide(&mut snapshot.clones);
+    Ok(snapshot)
+}
+
+/// Demands the privilege to erase if the snapshot keeps contents that were then overwritten, as by a rollback. Names
+/// that denote no snapshot need no privilege.
+pub(crate) fn require_erase_if_safety(
+    state: &MetaState,
+    call: &Call,
+    volume: &str,
+    snapshot: &str,
+) -> Result<()> {
+    let found = state.volume_named(volume).and_then(|(id, _)| state.snapshot_named(id, snapshot));
+    if found.is_some_and(|(_, row)| marks::is_safety_snapshot(&row.name, &row.labels)) {
+        call.require(ERASE)?;
+    }
+    Ok(())
+}
+
+fn rename(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::RenameSnapshotRequest,
+) -> Result<Reply<v1::Done>> {
+    let name = required_name(request.name)?;
+    // Under another name, a safety snapshot would be an ordinary one.
+    require_erase_if_safety(cx.state, call, &name.volume, &name.snapshot)?;
+    let ((branch, generation), from) = find_snapshot(cx.state, &name)?;
+    Ok(Reply::Propose(Op::SnapshotRename { branch, generation, from, to: request.to }))
+}
+
+fn delete(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::DeleteSnapshotRequest,
+) -> Result<Reply<v1::Done>> {
+    let name = required_name(request.name)?;
+    require_erase_if_safety(cx.state, call, &name.volume, &name.snapshot)?;
+    let volume = find_volume(cx.state, &name.volume)?;
+    let (key, name) = find_snapshot(cx.state, &name)?;
+    // A reader that has just disconnected counts until its node has reported that.
+    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Snapshot(key)) {
+        return Ok(Reply::Wait(until));
+    }
+    let (branch, generation) = key;
+    Ok(Reply::Propose(Op::SnapshotDelete { branch, generation, name }))
+}
+
+fn protect(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::ProtectSnapshotRequest,
+) -> Result<Reply<v1::Done>> {
+    let force = non_empty(request.force);
+    if force.is_some() {
+        call.require(FORCE)?;
+    }
+    let ((branch, generation), name) = find_snapshot(cx.state, &required_name(request.name)?)?;
+    Ok(Reply::Propose(Op::SnapshotProtect { branch, generation, name, until_ms: request.until_ms, force }))
+}
+
+fn label(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::LabelSnapshotRequest,
+) -> Result<Reply<v1::Done>> {
+    let set = call.stored_labels(request.set, request.marks.as_ref())?;
+    let remove = call.stored_keys(&request.remove, request.unmark.as_ref())?;
+    let ((branch, generation), name) = find_snapshot(cx.state, &required_name(request.name)?)?;
+    Ok(Reply::Propose(Op::SnapshotLabel { branch, generation, name, set, remove }))
+}
+
+fn await_freeze(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::AwaitFreezeRequest,
+) -> Result<Reply<v1::FreezeOrder>> {
+    let volume = find_volume(cx.state, &request.name)?;
+    // Another volume may have taken the name since the host mapped its device.
+    if request.volume_id != 0 && request.volume_id != volume.0 {
+        return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: request.name });
+    }
+    if call.is_dry_run {
+        return Ok(Reply::DryRunPassed);
+    }
+    cx.core.freeze_request(call.token, volume, &request);
+    Ok(Reply::Later)
+}

@@ -1,0 +1,101 @@
+//! The handlers of the calls that clone, roll back and rewind volumes.
+
+use super::{Fork, NewClone};
+use crate::core::calls::call::{Call, Reply, Result, non_empty, required_name};
+use crate::core::calls::finish;
+use crate::core::calls::lookup::find_volume;
+use crate::core::calls::scope::changes_readers;
+use crate::core::sessions::in_use::Part;
+use crate::features::projects;
+use crate::features::rewind::find_points;
+use crate::features::volumes::Leader;
+use crate::features::volumes::settings::{class_of_new, config_of_new};
+use crate::registry::{Context, Registry};
+use proto::NodeId;
+use proto::names::project_of;
+use schema::roles::privileges::{COPY_OUT, ERASE, SET_LIMITS};
+use schema::{rpc, v1};
+
+pub(crate) fn register(registry: &mut Registry<Leader>) {
+    registry.change(rpc::CloneVolume, clone, finish::created).issues_numbers();
+    registry.change(rpc::RollbackVolume, roll_back, finish::done).issues_numbers();
+    registry.change(rpc::RewindVolumes, rewind, finish::done).issues_numbers();
+}
+
+fn clone(
+    leader: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::CloneVolumeRequest,
+) -> Result<Reply<v1::VolumeCreated>> {
+    let state = cx.state;
+    let settings = v1::CreateVolumeRequest {
+        name: request.name,
+        copies: request.copies,
+        min_in_sync: request.min_in_sync,
+        write_through: request.write_through,
+        fail_when_degraded: request.fail_when_degraded,
+        config: request.config,
+        ..v1::CreateVolumeRequest::default()
+    };
+    let class = class_of_new(&settings)?;
+    let config = config_of_new(state, call, &settings)?;
+    let name = settings.name;
+    // Otherwise, a project's member could escape the limits of a volume's class by cloning it.
+    let source_class = state.volume_named(&request.source).and_then(|(id, _)| projects::class_of(state, id));
+    if project_of(&name).is_some() && projects::changes_limits(state, &config.properties, source_class) {
+        call.require(SET_LIMITS)?;
+    }
+    if changes_readers(&request.source, &name) {
+        call.require(COPY_OUT)?;
+    }
+    let clone = NewClone {
+        source: request.source,
+        snapshot: non_empty(request.snapshot),
+        name,
+        size: (request.size != 0).then_some(request.size),
+        class: (request.copies != 0).then_some(class),
+        prefer: (request.near != 0).then_some(NodeId(request.near)),
+        config,
+    };
+    leader.clones.begin(cx, call, Fork::Clone(Box::new(clone)));
+    Ok(Reply::Later)
+}
+
+fn roll_back(
+    leader: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::RollbackVolumeRequest,
+) -> Result<Reply<v1::Done>> {
+    if request.no_safety_snapshot {
+        call.require(ERASE)?;
+    }
+    let to = required_name(request.name)?;
+    let volume = find_volume(cx.state, &to.volume)?;
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Contents) {
+        return Ok(Reply::Wait(until));
+    }
+    leader.clones.begin(cx, call, Fork::Rollback { to, takes_safety_snapshot: !request.no_safety_snapshot });
+    Ok(Reply::Later)
+}
+
+fn rewind(
+    leader: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::RewindVolumesRequest,
+) -> Result<Reply<v1::Done>> {
+    let v1::RewindVolumesRequest { names, minute_ms, check_only, .. } = request;
+    if check_only {
+        find_points(cx.state, &names, minute_ms)?;
+        return Ok(Reply::Now(v1::Done {}));
+    }
+    // The points are looked up after the wait, because the requested minute may still be being recorded.
+    let volumes = Vec::from_iter(names.iter().filter_map(|name| find_volume(cx.state, name).ok()));
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &volumes, Part::Contents) {
+        return Ok(Reply::Wait(until));
+    }
+    leader.clones.begin(cx, call, Fork::Rewind { names, minute_ms });
+    Ok(Reply::Later)
+}
