@@ -23,6 +23,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod backup_rows;
 mod cluster;
 pub mod control;
 pub mod discovery;
@@ -31,7 +32,6 @@ pub mod follow;
 pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;
-pub mod records;
 mod requests;
 pub mod space;
 mod survey;
@@ -43,6 +43,7 @@ pub use cluster::{
 };
 pub use requests::READY_TIMEOUT;
 pub use schema::backups;
+pub use schema::rows;
 pub use schema::selector;
 
 /// The bytes in a megabyte, the usual unit of throughput.

@@ -8,17 +8,17 @@ use crate::core::calls::call::{Call, Inputs, Reply, Result, invalid};
 use crate::core::calls::ids::{Proposal, Token};
 use crate::core::calls::scope::Scope;
 use crate::core::commands::answer::{AdminResponse, Response};
-use crate::core::commands::command::Op;
-use crate::features::backups::records::RecordRefusal;
+use crate::core::commands::op::Op;
 use crate::registry::{Context, Handler, REGISTERED};
 use crate::service::{Service, ServiceEffect};
 use crate::state::MetaState;
 use proto::{RequestId, Span, Time};
-use schema::refusal::AdminRefusal;
+use schema::Any;
+use schema::refusal::{AdminRefusal, RecordRefusal};
 use schema::request::Request;
 use std::collections::BTreeMap;
 
-/// How often a change is planned while the backup daemons keep changing the records that it depends on.
+/// How often a change is planned while the backup daemons keep changing the rows that it depends on.
 const PLANS_MAX: u32 = 50;
 /// The interval at which a call checks whether the drives have ruled out a rollback of the metadata.
 const ROLLBACK_POLL: Span = Span::millis(20);
@@ -144,12 +144,7 @@ impl Service {
         if let Some(scope) = self.core.callers.get(&token).and_then(Scope::of) {
             scope.check_submitted(op)?;
         }
-        match op {
-            // The drive's old node may have come back since the I/O layer looked.
-            Op::DriveMove { drive, to, mounts } => self.core.check_drive_move(state, *drive, *to, mounts),
-            Op::Records(commit) => commit.check(),
-            _ => state.check_proposal(op),
-        }
+        op.check_proposal(&self.view(state))
     }
 
     /// Takes the next step of a call that has no command in flight.
@@ -169,7 +164,7 @@ impl Service {
         match self.decide(state, &mut open) {
             Err(refusal) => return self.core.respond_to_admin(token, Err(refusal)),
             Ok(Reply::Now(message)) => {
-                return self.core.respond_to_admin(token, Ok(AdminResponse::Encoded(message)));
+                return self.core.respond_to_admin(token, Ok(AdminResponse::Message(message)));
             }
             Ok(Reply::Propose(op)) => {
                 self.core.propose_for_admin(token, open.call.id, op);
@@ -181,8 +176,7 @@ impl Service {
                 self.calls.waiting.push((token, Time::NEVER));
             }
             Ok(Reply::Plan(op)) => {
-                // The receipt recognizes a retry. The cache would also repeat a conflict.
-                let proposal = self.core.propose_for_admin(token, None, op);
+                let proposal = self.core.propose_for_admin(token, open.call.id, op);
                 if !open.call.is_dry_run {
                     open.plans += 1;
                     self.calls.latest_plan = Some(proposal);
@@ -201,7 +195,7 @@ impl Service {
         self.calls.open.insert(token, open);
     }
 
-    fn decide(&mut self, state: &MetaState, open: &mut OpenCall) -> Result<Reply<Vec<u8>>> {
+    fn decide(&mut self, state: &MetaState, open: &mut OpenCall) -> Result<Reply<Any>> {
         let handler = open.handler();
         let call = &mut open.call;
         // The cache comes before the names, because the first attempt may have deleted or renamed their objects.
@@ -233,7 +227,7 @@ impl Service {
         let reply = (handler.start)(&mut self.features, &mut Context { state, core: &mut self.core }, call)?;
         match &reply {
             Reply::Plan(_) if open.plans == PLANS_MAX => return Err(AdminRefusal::OutcomeUnknown),
-            Reply::Propose(op) | Reply::Plan(op) => state.check_proposal(op)?,
+            Reply::Propose(op) | Reply::Plan(op) => op.check_proposal(&self.view(state))?,
             _ => {}
         }
         Ok(reply)
@@ -246,10 +240,8 @@ impl Service {
             return self.core.respond_to_admin(token, result);
         };
         match result {
-            // The handler runs again, and finds its receipt or makes a new plan.
-            Ok(AdminResponse::Committed { .. })
-            | Err(AdminRefusal::Record(RecordRefusal::Conflict { .. }))
-                if open.plans > 0 => {}
+            // The handler runs again, and makes a new plan.
+            Err(AdminRefusal::Record(RecordRefusal::Conflict { .. })) if open.plans > 0 => {}
             Ok(AdminResponse::DryRunPassed) | Err(_) => return self.core.respond_to_admin(token, result),
             Ok(output) => open.output = Some(output),
         }

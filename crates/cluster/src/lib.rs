@@ -19,7 +19,7 @@
 //! 1. [`state`] applies the commands, and [`service`] is the leader's event loop.
 //! 2. [`crate::core`] has the mechanisms that all features share. `core/sessions/session.rs` has the rules on which
 //!    consistency depends.
-//! 3. [`features`] has a folder for each feature, with its commands, the leader's decisions and its tests.
+//! 3. [`features`] has a folder for each feature, with its tables, its commands, the leader's decisions and its tests.
 //! 4. `registry.rs` has the interface of a feature, and `dispatcher.rs` takes an administrative call to its handler.
 //!
 //! # Invariants
@@ -30,34 +30,28 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-mod audit_text;
 pub mod core;
 mod dispatcher;
 pub mod features;
 mod registry;
 pub mod service;
 pub mod state;
+pub mod stored;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use crate::core::branches::rows::{
-    Branch, Class, ClassChange, Phase, Seal, Session, Snapshot, SnapshotState, Volume,
-};
 pub use crate::core::calls::call::Inputs;
 pub use crate::core::calls::ids::{Caller, Proposal, Token};
 pub use crate::core::commands::answer::{AdminResponse, Outcome, Response};
-pub use crate::core::commands::command::{Command, DecodeError, Op};
+pub use crate::core::commands::command::{Command, DecodeError};
+pub use crate::core::commands::op::Op;
 pub use crate::core::commands::total;
-pub use crate::core::jobs::rows::{Job, JobKind, JobState};
-pub use crate::core::membership::rows::{Drive, Node};
-pub use crate::core::membership::settings::{RebuildPace, Setting, Settings};
-pub use crate::core::recovery::Recovery;
-pub use crate::core::tables::{KeyChange, Row, Table};
 pub use crate::features::health::reports::state_dir_check;
 pub use crate::registry::View;
 pub use crate::service::{Service, ServiceEffect, ServiceEvent};
 pub use crate::state::MetaState;
 pub use schema::refusal::AdminRefusal;
 pub use schema::request::Request;
+pub use schema::table::{KeyChange, Row};

@@ -1,22 +1,23 @@
-//! What a feature implements, what it may borrow, and how it registers the handlers of its calls.
+//! What a feature implements, what it may borrow, and how it registers its calls, commands and jobs.
 
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::op::{Apply, Op};
 use crate::core::hooks::Hooks;
+use crate::core::jobs::JobType;
 use crate::core::leader::{Core, Notice};
 use crate::features::Features;
 use crate::state::MetaState;
-use prost::Message;
 use proto::Time;
 use schema::calls::Method;
 use schema::refusal::AdminRefusal;
-use schema::v1;
+use schema::{Any, v1};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// The part of the leader that one feature owns. Its fields are volatile, and private to the feature's folder.
 pub(crate) trait Feature {
-    /// Registers the feature's calls and hooks, once per process.
+    /// Registers the feature's calls, commands, types of job and hooks, once per process.
     fn register(registry: &mut Registry<Self>)
     where
         Self: Sized;
@@ -75,8 +76,8 @@ type Read<M> = fn(&View, &Call, <M as Method>::Request) -> Result<<M as Method>:
 type Change<F, M> =
     fn(&mut F, &mut Context, &Call, <M as Method>::Request) -> Result<Reply<<M as Method>::Response>>;
 type Finish<M> = fn(&View, &Call, &AdminResponse) -> Result<Option<<M as Method>::Response>>;
-type EncodedStart = Box<dyn Fn(&mut Features, &mut Context, &Call) -> Result<Reply<Vec<u8>>> + Send + Sync>;
-type EncodedFinish = Box<dyn Fn(&View, &Call, &AdminResponse) -> Result<Option<Vec<u8>>> + Send + Sync>;
+type EncodedStart = Box<dyn Fn(&mut Features, &mut Context, &Call) -> Result<Reply<Any>> + Send + Sync>;
+type EncodedFinish = Box<dyn Fn(&View, &Call, &AdminResponse) -> Result<Option<Any>> + Send + Sync>;
 
 /// The functions that serve one call, with their responses encoded.
 pub(crate) struct Handler {
@@ -101,11 +102,30 @@ impl Handler {
     }
 }
 
+/// The functions that decode an open set of messages, by the messages' names without their packages.
+type Decoders<T> = BTreeMap<&'static str, fn(&Any) -> Option<T>>;
+
+fn decode<T>(decoders: &Decoders<T>, any: &Any) -> Option<T> {
+    decoders.get(any.type_name().rsplit('.').next()?)?(any)
+}
+
 /// All that the core and the features have registered.
 #[derive(Default)]
 pub(crate) struct Registered {
     pub handlers: BTreeMap<&'static str, Handler>,
     pub hooks: Vec<&'static dyn Hooks>,
+    pub commands: Decoders<Op>,
+    jobs: Decoders<Box<dyn JobType>>,
+}
+
+impl Registered {
+    pub fn decode_op(&self, op: &Any) -> Option<Op> {
+        decode(&self.commands, op)
+    }
+
+    pub fn decode_job(&self, work: &Any) -> Option<Box<dyn JobType>> {
+        decode(&self.jobs, work)
+    }
 }
 
 pub(crate) static REGISTERED: LazyLock<Registered> = LazyLock::new(|| {
@@ -130,7 +150,7 @@ impl<'a, F: 'static> Registry<'a, F> {
     pub fn read<M: Method>(&mut self, method: M, read: Read<M>) -> &mut Handler {
         let start: EncodedStart = Box::new(move |features, cx, call| {
             let view = View { state: cx.state, core: cx.core, features };
-            Ok(Reply::Now(read(&view, call, call.message(method)?)?.encode_to_vec()))
+            Ok(Reply::Now(Any::of(&read(&view, call, call.message(method)?)?)))
         });
         self.insert(M::NAME, start, Box::new(|_, _, _| Err(AdminRefusal::OutcomeUnknown)))
     }
@@ -154,9 +174,21 @@ impl<'a, F: 'static> Registry<'a, F> {
                 Ok(change(part(features), cx, call, call.message(method)?)?.encode())
             }),
             Box::new(move |view, call, output| {
-                Ok(finish(view, call, output)?.map(|message| message.encode_to_vec()))
+                Ok(finish(view, call, output)?.map(|message| Any::of(&message)))
             }),
         )
+    }
+
+    /// Registers the operation of a command.
+    pub fn command<O: Apply>(&mut self) {
+        let earlier = self.all.commands.insert(O::NAME, |op| op.get::<O>().map(Op::from));
+        assert!(earlier.is_none(), "{} is registered twice", O::NAME);
+    }
+
+    /// Registers a type of job.
+    pub fn job<J: JobType + prost::Name + Default + 'static>(&mut self) {
+        let earlier = self.all.jobs.insert(J::NAME, |work| Some(Box::new(work.get::<J>()?)));
+        assert!(earlier.is_none(), "{} is registered twice", J::NAME);
     }
 
     /// Lets the feature take part in the core's commands.

@@ -15,7 +15,8 @@
 use crate::core::calls::call::Inputs;
 use crate::core::calls::ids::{Caller, Proposal, Token};
 use crate::core::commands::answer::{AdminResponse, Response};
-use crate::core::commands::command::{Command, Op};
+use crate::core::commands::command::Command;
+use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::core::membership::rollback::RollbackCheck;
 use crate::dispatcher::OpenCalls;
@@ -39,7 +40,7 @@ pub enum ServiceEvent {
         /// The node's request.
         request: MetaRequest,
     },
-    /// A call of the administrative API. Its response is [`AdminResponse::Encoded`], or a refusal.
+    /// A call of the administrative API. Its response is [`AdminResponse::Message`], or a refusal.
     Call {
         /// Identifies the response.
         token: Token,

@@ -4,110 +4,100 @@
 //! order. Every metad that applies the same log therefore has the same state. No command handler
 //! depends on the leader's logic.
 //!
-//! The state is a set of [tables](crate::core::tables) plus an index derived from them. `core/commands/dispatch.rs`
-//! routes each command to its handler, and [`crate::core::recovery`] recovers from a metadata restore.
+//! The state is a set of [tables](schema::table) plus an index derived from them. The core's tables are declared here,
+//! and each feature declares its own. [`crate::core::commands::op`] has the rules for the commands that change them.
 //!
 //! # Invariants
 //!
-//! - Every row change goes through `mark_dirty`, so the changes that `apply` returns are enough for
-//!   [`MetaState::load`] to rebuild an identical state.
+//! - The changes that `apply` returns are enough for [`MetaState::load`] to rebuild an identical state.
 //! - A refused command changes nothing except the applied index, the clock, the response cache and the audit log.
 
 use crate::core::branches::chunks::Chunks;
-use crate::core::branches::garbage::Unswept;
-use crate::core::branches::rows::{
-    Branch, GarbageKey, GarbagePage, PolicyId, RewindPoint, Snapshot, Trashed, Volume,
-};
 use crate::core::commands::answer::{Outcome, Response};
-use crate::core::commands::command::{Command, Op};
-use crate::core::commands::dedup::CachedResponse;
-use crate::core::commands::event::EventRecord;
-use crate::core::jobs::rows::Job;
-use crate::core::membership::rows::{Drive, Node};
-use crate::core::membership::settings::Settings;
-use crate::core::placement::pools::Pools;
-use crate::core::recovery::Recovery;
-use crate::core::recovery::damage::commands::Damage;
-use crate::core::recovery::stale::StalenessPage;
+use crate::core::commands::command::Command;
 use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
-use crate::core::tables::rows::Header;
-use crate::core::tables::{Key, KeyChange};
-use crate::features::access::Access;
-use crate::features::access::web::Web;
-use crate::features::backups::records::Records;
-use crate::features::keys::Keys;
-use crate::features::projects::Catalog;
-use crate::features::publications::Usage;
-use crate::features::snapshots::rows::{Policy, PolicyBinding, Quota};
-use crate::features::{access, backups, keys, projects, publications, rewind, volumes};
+use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
+use crate::stored::{
+    AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, Frozen, GarbagePage, Header, Hold,
+    Node, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings, Snapshot,
+    StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
+};
 use proto::access::AccessList;
 use proto::control::MetaResponse;
+use proto::control::clients::ClientReport;
 use proto::inventory::BranchInventory;
 use proto::keys::{BranchKeys, DataKeyId};
 use proto::qos::Limits;
-use proto::work::{ItemMap, Unit, ViewMap};
+use proto::work::{ItemMap, ViewMap};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
-    RequestId, Span, VolumeId,
+    RequestId, ScheduleId, Span, VolumeId,
 };
-use schema::catalog::{Definition, Layers};
+use schema::backups::state::BackupTables;
+use schema::catalog::Layers;
 use schema::properties::Properties;
-use schema::publication::Publication;
-use schema::refusal::AdminRefusal;
+use schema::rows::{Definition, JobRow, ScheduleRow, Timeline};
+use schema::table::{KeyChange, Single, Table};
+use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All cluster metadata, as of one Raft log index.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct MetaState {
-    pub(crate) header: Header,
-    pub(crate) settings: Settings,
-    pub(crate) nodes: BTreeMap<NodeId, Node>,
-    pub(crate) drives: BTreeMap<DriveId, Drive>,
-    pub(crate) volumes: BTreeMap<VolumeId, Volume>,
-    pub(crate) trash: BTreeMap<VolumeId, Trashed>,
-    pub(crate) policies: BTreeMap<PolicyId, Policy>,
-    pub(crate) policy_bindings: BTreeMap<(VolumeId, PolicyId), PolicyBinding>,
-    pub(crate) quotas: BTreeMap<VolumeId, Quota>,
-    pub(crate) branches: BTreeMap<BranchId, Branch>,
-    pub(crate) damage: BTreeMap<BranchId, Damage>,
-    /// The chunk configurations of each branch.
-    pub(crate) chunks: BTreeMap<BranchId, Chunks>,
-    /// Since when each stale replica has been stale, by branch and page of chunks.
-    pub(crate) staleness: BTreeMap<(BranchId, u32), StalenessPage>,
-    /// Replicas that drives still have to erase.
-    pub(crate) garbage: ItemMap<GarbageKey, GarbagePage>,
-    /// Erased branches whose replicas are not all in `garbage` yet, or whose snapshots still have rows.
-    pub(crate) unswept: BTreeMap<BranchId, Unswept>,
-    /// The snapshot rows of the `unswept` branches that are still stored. No lookup finds them.
-    pub(crate) unswept_snapshots: ViewMap<(BranchId, Generation), Snapshot>,
-    /// Cached responses, for deduplicating requests.
-    pub(crate) responses: BTreeMap<RequestId, CachedResponse>,
-    pub(crate) events: BTreeMap<u64, EventRecord>,
-    pub(crate) snapshots: ViewMap<(BranchId, Generation), Snapshot>,
-    /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
-    pub(crate) pending_lists: ItemMap<(DriveId, BranchId), CommitIndex>,
-    pub(crate) jobs: BTreeMap<JobId, Job>,
-    /// Set once the metadata has been restored.
-    pub(crate) recovery: Option<Recovery>,
-    /// Branches that wait for drive inventories after a restore, and since when (Unix ms).
-    pub(crate) frozen: BTreeMap<BranchId, u64>,
-    /// Replicas that drives reported after a restore and that no configuration contains yet.
-    pub(crate) found: BTreeMap<(BranchId, DriveId), BranchInventory>,
-    /// Removed drives and the time of removal (Unix ms). They cannot rejoin without being reformatted.
-    pub(crate) removed: BTreeMap<DriveId, u64>,
-    pub(crate) access: Access,
-    pub(crate) web: Web,
-    pub(crate) audit: schema::audit::AuditLog,
-    pub(crate) catalog: Catalog,
-    pub(crate) usages: BTreeMap<VolumeId, Usage>,
-    pub(crate) pools: Pools,
-    pub(crate) keys: Keys,
-    pub(crate) records: Records,
-    pub(crate) index: Index,
-    /// The rows changed by the command being applied.
-    pub(crate) dirty: BTreeSet<Key>,
-    pub(crate) changelog: ChangeLog,
+/// Tables that count the rows which their readers visit, for the tests of costs.
+type ItemTable<K, V> = Table<K, V, ItemMap<K, V>>;
+type ViewTable<K, V> = Table<K, V, ViewMap<K, V>>;
+
+schema::tables! {
+    /// All cluster metadata, as of one Raft log index.
+    pub struct MetaState in "core" {
+        pub(crate) header: Single<Header>,
+        pub(crate) settings: Single<Settings>,
+        pub(crate) timeline: Single<Timeline>,
+        pub(crate) nodes: Table<NodeId, Node>,
+        pub(crate) drives: Table<DriveId, Drive>,
+        pub(crate) removed: Table<DriveId, RemovedDrive>,
+        pub(crate) pools: Table<String, Pool>,
+        pub(crate) drive_placements: Table<DriveId, DrivePlacement>,
+        pub(crate) volume_placements: Table<VolumeId, VolumePlacement>,
+        pub(crate) volumes: Table<VolumeId, Volume>,
+        pub(crate) trash: Table<VolumeId, Trashed>,
+        pub(crate) holds: Table<VolumeId, Hold>,
+        /// The volumes and snapshots that the clients of each node have open.
+        pub(crate) clients: Table<NodeId, ClientReport>,
+        pub(crate) branches: Table<BranchId, Branch>,
+        pub(crate) snapshots: ViewTable<(BranchId, Generation), Snapshot>,
+        /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
+        pub(crate) pending_lists: ItemTable<(DriveId, BranchId), CommitIndex>,
+        pub(crate) damage: Table<BranchId, Damage>,
+        /// Since when each stale replica has been stale, by branch and page of chunks.
+        pub(crate) staleness: Table<(BranchId, u32), StalenessPage>,
+        /// Replicas that drives still have to erase, by drive, branch and page of chunks.
+        pub(crate) garbage: ItemTable<(DriveId, BranchId, u32), GarbagePage>,
+        pub(crate) unswept: Table<BranchId, Unswept>,
+        pub(crate) jobs: Table<JobId, JobRow>,
+        pub(crate) schedules: Table<ScheduleId, ScheduleRow>,
+        pub(crate) schedule_runs: Table<(VolumeId, ScheduleId), ScheduleRun>,
+        /// Has its row once the metadata has been restored.
+        pub(crate) recovery: Table<(), Recovery>,
+        pub(crate) frozen: Table<BranchId, Frozen>,
+        /// Replicas that drives reported after a restore and that no configuration contains yet.
+        pub(crate) found: Table<(BranchId, DriveId), BranchInventory>,
+        pub(crate) responses: Table<RequestId, CachedResponse>,
+        pub(crate) events: Table<u64, v1::Event>,
+        pub(crate) audit_head: Single<AuditHead>,
+        pub(crate) audit_records: Table<u64, v1::AuditRecord>,
+        pub(crate) features: features::Tables,
+    } and {
+        /// The chunk configurations of each branch. Their pages are stored in the encoding that they have in memory.
+        pub(crate) chunks: BTreeMap<BranchId, Chunks>,
+        /// The remaining chunks of the `unswept` branches.
+        pub(crate) unswept_chunks: BTreeMap<BranchId, Chunks>,
+        /// The pages of both that the current command has written or removed.
+        pub(crate) changed_pages: BTreeSet<(BranchId, u32)>,
+        /// The snapshots of the `unswept` branches. They are still stored as `snapshots`, but no lookup finds them.
+        pub(crate) unswept_snapshots: ViewTable<(BranchId, Generation), Snapshot>,
+        pub(crate) index: Index,
+        pub(crate) changelog: ChangeLog,
+    }
 }
 
 impl MetaState {
@@ -128,17 +118,14 @@ impl MetaState {
         let cached = command.request.and_then(|r| self.cached_response(r));
         let response = cached.unwrap_or_else(|| {
             let last_event = self.header.last_event;
-            let inner = command.unwrapped();
             let response = match self.check_hold(command) {
-                Ok(()) => self.dispatch_op(command.at_ms, &inner.op),
+                Ok(()) => command.op.apply(self, command.at_ms),
                 Err(refusal) => Response::Admin(Err(refusal)),
             };
             self.audit_command(command, &response, last_event);
             self.grant_to_creator(command, &response);
-            self.attribute_events(&inner, &response, last_event);
-            if let Some(request) = command.request {
-                self.cache_response(request, &response);
-            }
+            self.attribute_events(command, &response, last_event);
+            self.cache_response(command, &response);
             response
         });
         Outcome { response, changes: self.take_changes() }
@@ -153,26 +140,6 @@ impl MetaState {
         assert!(index > self.header.applied, "log entries must be applied once and in order");
         self.header.applied = index;
         self.take_changes()
-    }
-
-    /// Records that the current command has written or removed a row.
-    pub(crate) fn mark_dirty(&mut self, key: Key) {
-        self.dirty.insert(key);
-    }
-
-    /// Forgets the changed rows. For use when the caller stores the complete state.
-    pub(crate) fn clear_dirty(&mut self) {
-        self.dirty.clear();
-    }
-
-    fn take_changes(&mut self) -> Vec<KeyChange> {
-        self.dirty.insert(Key::Head);
-        let dirty = std::mem::take(&mut self.dirty);
-        Unit::Item.count(dirty.len());
-        dirty
-            .into_iter()
-            .map(|k| KeyChange { table: k.table(), key: k.bytes(), value: self.row(k) })
-            .collect()
     }
 
     /// Completes the seals that are in progress on these branches. A dry run calls this on its copy of the state.
@@ -203,8 +170,8 @@ impl MetaState {
         &self.changelog
     }
 
-    /// Returns the branches that wait for drive inventories after a restore, and since when (Unix ms).
-    pub fn frozen(&self) -> &BTreeMap<BranchId, u64> {
+    /// Returns the branches that wait for drive inventories after a restore.
+    pub fn frozen(&self) -> &BTreeMap<BranchId, Frozen> {
         &self.frozen
     }
 
@@ -213,7 +180,7 @@ impl MetaState {
         &self.settings
     }
     /// Returns the running jobs and the most recently finished ones.
-    pub fn jobs(&self) -> &BTreeMap<JobId, Job> {
+    pub fn jobs(&self) -> &BTreeMap<JobId, JobRow> {
         &self.jobs
     }
     /// Returns the cluster identity and the ID counters.
@@ -241,7 +208,7 @@ impl MetaState {
         self.chunks.get(&branch)
     }
     /// Returns the event log, keyed by sequence number.
-    pub fn events(&self) -> &BTreeMap<u64, EventRecord> {
+    pub fn events(&self) -> &BTreeMap<u64, v1::Event> {
         &self.events
     }
     /// Returns the configuration of one chunk.
@@ -299,13 +266,8 @@ impl MetaState {
 // `core/hooks.rs` instead.
 impl MetaState {
     /// Returns the cluster's authorities and the holders of its certificates.
-    pub fn access(&self) -> &Access {
-        access::access(self)
-    }
-
-    /// Names the command's caller in the events after number `last`.
-    pub(crate) fn attribute_events(&mut self, command: &Command, response: &Response, last: u64) {
-        access::attribute_events(self, command, response, last);
+    pub fn access(&self) -> &access::Tables {
+        &self.features.access
     }
 
     /// Grants a new volume to the provisioner that has created it.
@@ -318,14 +280,9 @@ impl MetaState {
         access::access_list(self)
     }
 
-    /// Returns the state of backups, standbys, tiers and the read cache.
-    pub fn backups(&self) -> &schema::backups::Records {
+    /// Returns the rows of backups, standbys, tiers and the read cache.
+    pub fn backups(&self) -> &BackupTables {
         backups::backups(self)
-    }
-
-    /// Writes a record on metad's own behalf.
-    pub(crate) fn put_record<T: schema::backups::Record>(&mut self, name: &str, value: &T) {
-        backups::put_record(self, name, value);
     }
 
     /// Notes that a guest has attached the volume, or with `is_attach` false that one has detached.
@@ -415,9 +372,9 @@ impl MetaState {
         publications::excluding_host(self, volume)
     }
 
-    /// Stores or removes the record of an orchestrator's use of the volume.
-    pub(crate) fn set_usage(&mut self, volume: VolumeId, usage: Option<Usage>) {
-        publications::set_usage(self, volume, usage);
+    /// Ends the volume's publication or retirement.
+    pub(crate) fn forget_usage(&mut self, volume: VolumeId) {
+        publications::forget_usage(self, volume);
     }
 
     /// Returns the sealed points of a volume, including those from before a rollback, oldest first.
@@ -431,11 +388,6 @@ impl MetaState {
     /// Removes sealed points.
     pub(crate) fn drop_points(&mut self, views: &[(BranchId, Generation)]) {
         rewind::drop_points(self, views);
-    }
-
-    /// Refuses a command whose effect its sender cannot have foreseen.
-    pub fn check_proposal(&self, op: &Op) -> Result<(), AdminRefusal> {
-        rewind::check_proposal(self, op)
     }
 
     /// Returns the volumes in the trash that have replicas on the drive and may give way to a guest at the date `at`.

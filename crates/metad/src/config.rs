@@ -207,7 +207,8 @@ mod tests {
     #[test]
     fn every_cluster_setting_is_in_the_reference() {
         let reference = include_str!("../../../docs/reference/configuration.md");
-        for key in cluster::Settings::default().all().into_iter().map(cluster::Setting::key) {
+        for setting in cluster::stored::Settings::default().all() {
+            let key = setting.key();
             assert!(reference.contains(&format!("\n| `{key}` |")), "{key} is not documented");
         }
     }

@@ -16,7 +16,7 @@ use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
 use cluster::{
     AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service, ServiceEffect,
-    ServiceEvent, Table, Token,
+    ServiceEvent, Token,
 };
 use platform::clock::raw_monotonic;
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
@@ -43,12 +43,25 @@ fn send(calls: &mpsc::UnboundedSender<Call>, call: impl FnOnce(&mut Task) + Send
     let _ = calls.send(Box::new(call));
 }
 
+fn concerns_backups(table: &str) -> bool {
+    match table {
+        "core.jobs" | "core.timeline" | "core.recovery" => true,
+        // Every attach changes this table, which the daemons do not follow.
+        "backups.activities" => false,
+        _ => table.starts_with("backups."),
+    }
+}
+
+fn concerns_roster(table: &str) -> bool {
+    table == "core.nodes" || table.starts_with("access.")
+}
+
 /// A cloneable handle to the driver task.
 #[derive(Clone)]
 pub struct Driver {
     calls: mpsc::UnboundedSender<Call>,
     roster: watch::Receiver<Arc<Roster>>,
-    record_changes: watch::Receiver<()>,
+    backup_changes: watch::Receiver<()>,
     /// Takes the audit entries that belong to no command.
     pub recorder: Arc<Recorder>,
 }
@@ -77,11 +90,11 @@ impl Driver {
     ) -> Driver {
         let (calls, queue) = mpsc::unbounded_channel();
         let (publisher, roster) = watch::channel(Arc::new(Roster::of(&state)));
-        let (records_changed, record_changes) = watch::channel(());
+        let (backups_changed, backup_changes) = watch::channel(());
         let task = Task {
             service: Service::restarted(&state),
             verdict,
-            records_changed,
+            backups_changed,
             roster: publisher,
             state,
             raft,
@@ -94,7 +107,7 @@ impl Driver {
             watches: BTreeMap::new(),
         };
         tokio::spawn(task.run(machine, queue));
-        Driver { calls, roster, record_changes, recorder: Arc::default() }
+        Driver { calls, roster, backup_changes, recorder: Arc::default() }
     }
 
     /// Returns who has access, according to the local state.
@@ -102,9 +115,9 @@ impl Driver {
         self.roster.borrow().clone()
     }
 
-    /// Returns a receiver that is notified whenever a command has changed a record.
-    pub fn record_changes(&self) -> watch::Receiver<()> {
-        self.record_changes.clone()
+    /// Returns a receiver that is notified whenever a command may have changed the state that the backup daemons follow.
+    pub fn backup_changes(&self) -> watch::Receiver<()> {
+        self.backup_changes.clone()
     }
 
     /// Handles a request from a storage node.
@@ -266,7 +279,7 @@ struct Task {
     service: Service,
     verdict: Arc<Verdict>,
     roster: watch::Sender<Arc<Roster>>,
-    records_changed: watch::Sender<()>,
+    backups_changed: watch::Sender<()>,
     raft: Arc<OnceLock<Raft>>,
     cluster: ClusterCell,
     /// The origin of the service's time. That time also counts the cluster's uptime, which must never run fast.
@@ -335,10 +348,10 @@ impl Task {
                     tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metad");
                 }
                 let mut changes = outcomes.iter().flatten().flat_map(|(_, changes)| changes);
-                if changes.clone().any(|change| change.table == Table::Records) {
-                    self.records_changed.send_replace(());
+                if changes.clone().any(|change| concerns_backups(change.table)) {
+                    self.backups_changed.send_replace(());
                 }
-                if changes.any(|change| matches!(change.table, Table::Access | Table::Nodes | Table::Web)) {
+                if changes.any(|change| concerns_roster(change.table)) {
                     self.publish_roster();
                 }
                 let _ = done.send(outcomes);
@@ -355,18 +368,18 @@ impl Task {
 
     fn apply(&mut self, entry: Committed) -> Result<(Reply, Vec<KeyChange>), cluster::DecodeError> {
         let Some(command) = entry.command else {
-            return Ok((Reply(None), self.state.skip_entry(entry.index)));
+            return Ok((Reply { response: None }, self.state.skip_entry(entry.index)));
         };
         let command = Command::decode(&command.0)?;
         let outcome = self.state.apply(entry.index, &command);
-        Ok((Reply(Some(outcome.response)), outcome.changes))
+        Ok((Reply { response: Some(outcome.response) }, outcome.changes))
     }
 
     /// Publishes who has access, and ends the watch streams of nodes that have lost it.
     fn publish_roster(&mut self) {
         let old = self.roster.send_replace(Arc::new(Roster::of(&self.state)));
         for (&node, &WatchStream { number, .. }) in &self.watches {
-            let key = self.state.nodes().get(&node).map(|row| row.identity);
+            let key = self.state.nodes().get(&node).map(|row| row.identity.0);
             if old.nodes.get(&node).is_some_and(|(_, before)| key != Some(*before)) {
                 send(&self.calls, move |task| task.close_watch(node, number));
             }
@@ -478,7 +491,7 @@ impl Task {
 async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Response)> {
     match raft.client_write(command).await {
         Ok(written) => {
-            let response = written.data.0.expect("an entry with a command has a result");
+            let response = written.data.response.expect("an entry with a command has a result");
             Some((to_index(written.log_id), response))
         }
         Err(e) => {
@@ -501,6 +514,19 @@ impl From<ShuttingDown> for Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A misspelt or renamed table would match nothing, and a revocation would then not reach the gate.
+    #[test]
+    fn the_followed_tables_exist() {
+        let tables = |prefix: &str, is_wanted: fn(&str) -> bool| {
+            let all = MetaState::table_names().iter().copied();
+            Vec::from_iter(all.filter(|table| table.starts_with(prefix) && is_wanted(table)))
+        };
+        assert_eq!(tables("core.", concerns_roster), ["core.nodes"]);
+        assert!(tables("access.", concerns_roster).contains(&"access.users"));
+        assert_eq!(tables("core.", concerns_backups), ["core.timeline", "core.jobs", "core.recovery"]);
+        assert_eq!(tables("backups.", |table| !concerns_backups(table)), ["backups.activities"]);
+    }
 
     #[tokio::test]
     async fn watch_ends_when_leadership_is_lost_or_it_is_replaced() {

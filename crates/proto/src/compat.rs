@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The number of a set of formats. Each level includes the formats of all lower ones.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct FeatureLevel(pub u16);
 
 impl FeatureLevel {
     /// The oldest formats that this build knows. Lower numbers belong to builds that it cannot work with.
-    pub const FIRST: FeatureLevel = FeatureLevel(7);
+    pub const FIRST: FeatureLevel = FeatureLevel(8);
     /// The newest level that this release defines.
     pub const NEWEST: FeatureLevel = FeatureLevel::FIRST;
 }

@@ -64,6 +64,12 @@ id!(/// The index of an entry in metad's Raft log.
     LogIndex(u64), "log");
 id!(/// Identifies a background job that an operator can inspect and cancel. IDs start at 1.
     JobId(u64), "j");
+id!(/// Identifies a schedule, such as that of a snapshot policy. IDs start at 1.
+    ScheduleId(u64), "p");
+id!(/// A random ID of a snapshot, which is unique even across clusters.
+    SnapshotId(u128), "snapshot-");
+id!(/// A digest of the public key of a certificate. 0 means none.
+    PublicKeyId(u128), "key-");
 id!(/// A random ID for one mount of a drive. The drive records its mounts, which lets metad detect a drive
     /// that was restored from an image or copied.
     MountId(u64), "open");

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use zeroize::Zeroize;
 
 /// Identifies a data key. It is derived from the key, is never 0, and is displayed as 16 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct DataKeyId(pub u64);
 
 impl fmt::Display for DataKeyId {
@@ -71,7 +71,7 @@ impl fmt::Debug for DataKey {
 }
 
 /// A data key that is encrypted with a wrapping key. It is useless without that wrapping key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WrappedKey {
     /// The ID of the data key.
     pub id: DataKeyId,

@@ -15,6 +15,7 @@
 //! - [`capacity`] computes how much data fits on hosts of unequal sizes.
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
+//! - [`protobuf`] lets these types be fields of metad's rows and commands.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
 //! - [`work`] counts the work of the state machines, for the tests that bound it.
 //! - [`payload`], [`pooled`], [`depot`], [`time`], [`collections`] and [`text`] are utilities.
@@ -35,6 +36,7 @@ pub mod limits;
 pub mod names;
 pub mod payload;
 pub mod pooled;
+pub mod protobuf;
 pub mod qos;
 pub mod replication;
 pub mod shard;
@@ -54,6 +56,7 @@ pub use generations::Generations;
 pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};
 pub use pooled::{List, Pooled};
+pub use protobuf::{SortedMap, SortedSet};
 pub use record::{Record, RecordKind};
 pub use refusal::Refusal;
 pub use shard::ShardId;

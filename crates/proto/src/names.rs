@@ -18,7 +18,7 @@ pub fn to_file_name(name: &str) -> String {
 }
 
 /// The reason why a name is invalid.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, serde::Serialize, serde::Deserialize, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 pub enum NameError {
     /// The name has no characters.
     #[error("the name is empty")]

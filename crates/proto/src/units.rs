@@ -54,7 +54,7 @@ impl BlockRange {
 /// assert_eq!(geometry.chunks(), 4);
 /// assert_eq!(geometry.locate((256 << 20) + 8192), (ChunkIndex(1), 2));
 /// ```
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Geometry {
     /// The volume's size in bytes, a multiple of 512. If the last block is partial, the rest of it holds
     /// zeroes.

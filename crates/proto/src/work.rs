@@ -6,6 +6,7 @@
 //! The counters exist only with the cargo feature `bugs`. They belong to the calling thread, like the switches of the
 //! [seeded bugs](crate::bugs).
 
+use std::borrow::{Borrow, BorrowMut};
 use std::collections::{BTreeMap, btree_map};
 use std::ops::{Deref, DerefMut, RangeBounds};
 
@@ -106,6 +107,18 @@ impl<K, V, const UNIT: usize> Deref for CountedMap<K, V, UNIT> {
 
 impl<K, V, const UNIT: usize> DerefMut for CountedMap<K, V, UNIT> {
     fn deref_mut(&mut self) -> &mut BTreeMap<K, V> {
+        &mut self.0
+    }
+}
+
+impl<K, V, const UNIT: usize> Borrow<BTreeMap<K, V>> for CountedMap<K, V, UNIT> {
+    fn borrow(&self) -> &BTreeMap<K, V> {
+        &self.0
+    }
+}
+
+impl<K, V, const UNIT: usize> BorrowMut<BTreeMap<K, V>> for CountedMap<K, V, UNIT> {
+    fn borrow_mut(&mut self) -> &mut BTreeMap<K, V> {
         &mut self.0
     }
 }

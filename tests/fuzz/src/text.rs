@@ -1,7 +1,7 @@
 //! Fuzz targets for text: URIs, sizes, dates, settings, schedules and blockctl's command line.
 
 use client::uri::Uri;
-use cluster::Setting;
+use cluster::stored::setting_set::Setting;
 
 /// Passes the text to the parser that the first byte selects.
 pub fn parsers(data: &[u8]) {

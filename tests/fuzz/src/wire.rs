@@ -111,8 +111,8 @@ pub fn commands(mut data: &[u8]) {
     let mut state = MetaState::new();
     let mut index = 0;
     while !data.is_empty() {
-        let ([length], rest) = split_prefix(data);
-        let (bytes, rest) = rest.split_at(usize::from(length).min(rest.len()));
+        let (length, rest) = split_prefix(data);
+        let (bytes, rest) = rest.split_at(usize::from(u16::from_le_bytes(length)).min(rest.len()));
         data = rest;
         if let Ok(command) = Command::decode(bytes) {
             assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));

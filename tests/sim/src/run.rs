@@ -133,6 +133,6 @@ pub fn run(seed: u64, options: Options) -> Outcome {
 
 fn final_state(world: &World) -> (u64, u64) {
     let drives: Vec<_> = world.hosts.iter().flat_map(|h| &h.disks).map(|d| d.medium.content_hash()).collect();
-    let rows: Vec<_> = world.metad.state.rows().map(|r| (r.table as u8, r.key, r.value)).collect();
+    let rows: Vec<_> = world.metad.state.rows().map(|r| (r.table, r.key, r.value)).collect();
     (stable_hash(&drives), stable_hash(&rows))
 }

@@ -10,15 +10,13 @@ pub mod exit;
 pub mod health_codes;
 mod registry;
 
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io::ErrorKind;
 
 /// The stable number of a kind of error. It is displayed like `E1203`.
 ///
 /// This is not an enum, because a client must be able to show the codes of a later release.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(transparent)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ErrorCode(u32);
 
 impl ErrorCode {
@@ -55,8 +53,8 @@ impl Explanation {
     }
 }
 
-/// A failed command, request or job. Backup jobs store it as JSON, so the names of its fields must not change.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// A failed command, request or job.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     /// The kind of error.
     pub code: ErrorCode,
@@ -155,7 +153,7 @@ macro_rules! refusals {
         $(nested { $($(#[$nested_doc:meta])* $nested:ident($inner:ident: $inner_type:ty) => $failure:expr,)+ })?
     ) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+        #[derive(Clone, PartialEq, Eq, Debug)]
         #[allow(missing_docs, reason = "the documentation of each variant covers its fields")]
         pub enum $name {
             $($(#[$variant_doc])* $variant $({ $($(#[$field_doc])* $field: $type),+ })?,)+

@@ -360,12 +360,13 @@ error_codes! {
     /// the original.
     ENCRYPTION_REQUIRED = 2804, PRECONDITION, "Volume must be encrypted"
 
-    /// Another client or a backup daemon changed the same setting at the same moment. Nothing was changed. Repeat the
-    /// command.
-    RECORD_CHANGED = 2810, CONFLICT, "Record has changed"
+    /// Another client or a daemon changed the same setting, job or publication at the same moment. Nothing was changed.
+    /// Repeat the command.
+    RECORD_CHANGED = 2810, CONFLICT, "Conflicting change"
 
-    /// A record has at most 256 KiB and one change at most 1 MiB. The `cause` line names the limit. Nothing was changed.
-    INVALID_RECORD = 2811, USAGE, "Invalid record"
+    /// The change is malformed or too large. One object, such as a backup policy or a job, has at most 256 KiB, and one
+    /// change at most 1 MiB. The `cause` line names the problem. Nothing was changed.
+    INVALID_RECORD = 2811, USAGE, "Change cannot be stored"
 
     /// The volume's contents are absent or belong to a backup daemon, because it is a standby, is cold, or is being
     /// restored. The `cause` line says which, and what to do.

@@ -17,12 +17,10 @@ use chrono::DateTime;
 use chrono_tz::Tz;
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule};
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A set of minutes at which a snapshot or a backup is due. It is serialized as its source text.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+/// A set of minutes at which a snapshot or a backup is due. It is stored as its source text.
+#[derive(Clone, PartialEq, Eq)]
 pub struct Schedule {
     text: String,
     cron: Arc<Cron>,
@@ -153,17 +151,16 @@ impl std::fmt::Debug for Schedule {
     }
 }
 
-impl TryFrom<String> for Schedule {
-    type Error = ScheduleError;
-    fn try_from(text: String) -> Result<Schedule, ScheduleError> {
-        Schedule::parse(&text)
+/// The value from which prost begins to decode.
+impl Default for Schedule {
+    fn default() -> Schedule {
+        Schedule::parse("yearly").expect("the text is valid")
     }
 }
-impl From<Schedule> for String {
-    fn from(schedule: Schedule) -> String {
-        schedule.text
-    }
-}
+
+proto::impl_message!(schedule: Schedule {
+    1: string = schedule.text, |text: String| *schedule = Schedule::parse(&text).ok()?;
+});
 
 /// Returns the delay in milliseconds, below `max_ms`, by which a volume's snapshots follow their due time. It
 /// is 0 if `max_ms` is 0.

@@ -7,11 +7,10 @@
 
 use crate::calendar::{DAY, HOUR, Moment};
 use crate::cron::Schedule;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The number of snapshots that each rule keeps. If all are zero, every snapshot is kept.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Retention {
     /// The number of newest snapshots to keep.
     pub last: u32,
@@ -26,6 +25,15 @@ pub struct Retention {
     /// The number of years for which to keep one snapshot each.
     pub yearly: u32,
 }
+
+proto::impl_message!(keep: Retention {
+    1: uint32 = keep.last, |count: u32| keep.last = count;
+    2: uint32 = keep.hourly, |count: u32| keep.hourly = count;
+    3: uint32 = keep.daily, |count: u32| keep.daily = count;
+    4: uint32 = keep.weekly, |count: u32| keep.weekly = count;
+    5: uint32 = keep.monthly, |count: u32| keep.monthly = count;
+    6: uint32 = keep.yearly, |count: u32| keep.yearly = count;
+});
 
 /// Maps a time in Unix milliseconds to the number of the period that contains it. It is monotonic.
 type Period = fn(u64) -> u64;

@@ -1244,8 +1244,6 @@ pub enum EventKind {
     LifecycleRuleSet = 127,
     /// The settings of a tier have changed.
     LifecycleTierSet = 128,
-    /// An unreadable record was deleted.
-    RecordDiscarded = 129,
     /// An administrator has ended the pause after a restore of the metadata.
     ClusterResumed = 200,
     /// A repository was added.
@@ -1424,7 +1422,6 @@ impl EventKind {
             Self::LifecycleRuleDeleted => "EVENT_KIND_LIFECYCLE_RULE_DELETED",
             Self::LifecycleRuleSet => "EVENT_KIND_LIFECYCLE_RULE_SET",
             Self::LifecycleTierSet => "EVENT_KIND_LIFECYCLE_TIER_SET",
-            Self::RecordDiscarded => "EVENT_KIND_RECORD_DISCARDED",
             Self::ClusterResumed => "EVENT_KIND_CLUSTER_RESUMED",
             Self::RepositoryAdded => "EVENT_KIND_REPOSITORY_ADDED",
             Self::RepositoryChanged => "EVENT_KIND_REPOSITORY_CHANGED",
@@ -1583,7 +1580,6 @@ impl EventKind {
             "EVENT_KIND_LIFECYCLE_RULE_DELETED" => Some(Self::LifecycleRuleDeleted),
             "EVENT_KIND_LIFECYCLE_RULE_SET" => Some(Self::LifecycleRuleSet),
             "EVENT_KIND_LIFECYCLE_TIER_SET" => Some(Self::LifecycleTierSet),
-            "EVENT_KIND_RECORD_DISCARDED" => Some(Self::RecordDiscarded),
             "EVENT_KIND_CLUSTER_RESUMED" => Some(Self::ClusterResumed),
             "EVENT_KIND_REPOSITORY_ADDED" => Some(Self::RepositoryAdded),
             "EVENT_KIND_REPOSITORY_CHANGED" => Some(Self::RepositoryChanged),
@@ -1730,6 +1726,47 @@ impl JobKind {
         }
     }
 }
+/// Why a snapshot exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SnapshotPurpose {
+    /// Not known.
+    Unspecified = 0,
+    /// A client has asked for it.
+    Manual = 1,
+    /// A snapshot policy has taken it.
+    Scheduled = 2,
+    /// A clone is about to be created from it. It is hidden, and is removed with that step or after a timeout.
+    ForkPoint = 3,
+    /// It is a point of its volume's rewind history, and is hidden.
+    Rewind = 4,
+}
+impl SnapshotPurpose {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SNAPSHOT_PURPOSE_UNSPECIFIED",
+            Self::Manual => "SNAPSHOT_PURPOSE_MANUAL",
+            Self::Scheduled => "SNAPSHOT_PURPOSE_SCHEDULED",
+            Self::ForkPoint => "SNAPSHOT_PURPOSE_FORK_POINT",
+            Self::Rewind => "SNAPSHOT_PURPOSE_REWIND",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SNAPSHOT_PURPOSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SNAPSHOT_PURPOSE_MANUAL" => Some(Self::Manual),
+            "SNAPSHOT_PURPOSE_SCHEDULED" => Some(Self::Scheduled),
+            "SNAPSHOT_PURPOSE_FORK_POINT" => Some(Self::ForkPoint),
+            "SNAPSHOT_PURPOSE_REWIND" => Some(Self::Rewind),
+            _ => None,
+        }
+    }
+}
 /// A long-running background operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Job {
@@ -1778,9 +1815,9 @@ pub struct Job {
     /// Its current step, or once it is done, its result. Only backup daemons and procedures report these.
     #[prost(string, tag = "15")]
     pub message: ::prost::alloc::string::String,
-    /// The result of a backup daemon or a procedure for programs. Its form depends on the kind. Lists omit it.
-    #[prost(string, tag = "16")]
-    pub result: ::prost::alloc::string::String,
+    /// The result for programs. It is one of the messages with the option `job_result`. Lists omit it.
+    #[prost(message, optional, tag = "18")]
+    pub result: ::core::option::Option<::schema::Any>,
     /// The error of a backup daemon's latest attempt, or of a procedure.
     #[prost(message, optional, tag = "17")]
     pub failure: ::core::option::Option<ErrorDetail>,
@@ -4361,7 +4398,7 @@ impl ::prost::Name for LoginSettings {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct EncodedSite {
-    /// A `Site` of the crate `schema`, in postcard encoding.
+    /// An encoded `blockd.rows.Site`.
     #[prost(bytes = "vec", tag = "1")]
     pub site: ::prost::alloc::vec::Vec<u8>,
 }
@@ -5699,319 +5736,6 @@ impl FreezeState {
             "FREEZE_STATE_FAILED" => Some(Self::Failed),
             _ => None,
         }
-    }
-}
-/// A record.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct Record {
-    /// Its key: at most 512 bytes of printable ASCII.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// Its value: at most 256 KiB.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// The revision at which it was last written. It is never 0.
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
-}
-impl ::prost::Name for Record {
-    const NAME: &'static str = "Record";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Record".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Record".into()
-    }
-}
-/// Request of the `ListRecords` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRecordsRequest {
-    /// The records whose key starts with this prefix are returned.
-    #[prost(string, tag = "1")]
-    pub prefix: ::prost::alloc::string::String,
-    /// If set, the call waits until the `revision` of its response would differ from this one, for up to three seconds.
-    /// If it still does not, the response has no records.
-    #[prost(uint64, optional, tag = "2")]
-    pub changed_since: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ListRecordsRequest {
-    const NAME: &'static str = "ListRecordsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListRecordsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListRecordsRequest".into()
-    }
-}
-/// Response of the `ListRecords` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Records {
-    /// The records, by key.
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<Record>,
-    /// A number that changes whenever a record with this prefix is written or deleted.
-    #[prost(uint64, tag = "2")]
-    pub revision: u64,
-    /// The cluster's clock, in Unix milliseconds. It is the leader's, unless that differs from those of the nodes.
-    #[prost(uint64, tag = "3")]
-    pub wall_ms: u64,
-}
-impl ::prost::Name for Records {
-    const NAME: &'static str = "Records";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Records".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Records".into()
-    }
-}
-/// Request of the `CommitRecords` call. All of it takes effect, or nothing.
-#[derive(Clone, PartialEq, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct CommitRecordsRequest {
-    /// The version that each of these records must have, or 0 if it must not exist. Otherwise the call fails with E2810.
-    #[prost(map = "string, uint64", tag = "1")]
-    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
-    /// The records to write.
-    #[prost(map = "string, string", tag = "2")]
-    pub put: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The keys of the records to delete.
-    #[prost(string, repeated, tag = "3")]
-    pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The holds to place, replace or release.
-    #[prost(message, repeated, tag = "4")]
-    pub holds: ::prost::alloc::vec::Vec<HoldChange>,
-    /// If not empty, this text is added to the event log. Only a commit with an event enters the audit log, unless it
-    /// comes from a user or a token.
-    #[prost(string, tag = "5")]
-    pub event: ::prost::alloc::string::String,
-    /// The kind of that event.
-    #[prost(enumeration = "EventKind", tag = "306")]
-    pub event_kind: i32,
-    /// Whether that event is a warning.
-    #[prost(bool, tag = "7")]
-    pub event_is_warning: bool,
-    /// Request id.
-    #[prost(bytes = "vec", tag = "8")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CommitRecordsRequest {
-    const NAME: &'static str = "CommitRecordsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CommitRecordsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CommitRecordsRequest".into()
-    }
-}
-/// Response of the `CommitRecords` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecordsCommitted {
-    /// The version of the records that were written.
-    #[prost(uint64, tag = "1")]
-    pub version: u64,
-}
-impl ::prost::Name for RecordsCommitted {
-    const NAME: &'static str = "RecordsCommitted";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecordsCommitted".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecordsCommitted".into()
-    }
-}
-/// A change of a volume's hold.
-///
-/// A hold reserves a volume whose contents are absent or belong to a daemon, such as a standby. The volume can then be
-/// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
-/// cannot be cloned, and a snapshot of it must have a purpose among its marks. The hold also lasts through the trash.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct HoldChange {
-    /// The volume's id. A new hold is refused while the volume is attached or published.
-    #[prost(uint64, tag = "1")]
-    pub volume: u64,
-    /// Completes the sentence "Volume NAME is ...", and says what to do about it. If empty, the hold is released.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// The secret with which the holder opens the volume. Replacing or releasing it disconnects the previous holder.
-    #[prost(uint64, tag = "3")]
-    pub ticket: u64,
-    /// The kind of the hold.
-    #[prost(enumeration = "HoldKind", tag = "304")]
-    pub kind: i32,
-}
-impl ::prost::Name for HoldChange {
-    const NAME: &'static str = "HoldChange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.HoldChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.HoldChange".into()
-    }
-}
-/// A volume's hold, without its ticket.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Hold {
-    /// The kind of the hold.
-    #[prost(enumeration = "HoldKind", tag = "301")]
-    pub kind: i32,
-    /// See `HoldChange`.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// The number of manual snapshots in the volume's cold copy. Unset if the cluster does not know them.
-    #[prost(uint64, optional, tag = "13")]
-    pub cold_snapshots: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Hold {
-    const NAME: &'static str = "Hold";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Hold".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Hold".into()
-    }
-}
-/// When guests have used a volume. Attaches under a hold, and reads of snapshots, do not count.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeUse {
-    /// When the volume was created, in Unix milliseconds.
-    #[prost(uint64, tag = "1")]
-    pub created_ms: u64,
-    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has.
-    #[prost(uint64, tag = "2")]
-    pub last_used_ms: u64,
-    /// When guests attached, in Unix milliseconds: the latest 32 times, oldest first. Attaches less than a minute after
-    /// the previous one are left out.
-    #[prost(uint64, repeated, tag = "3")]
-    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for VolumeUse {
-    const NAME: &'static str = "VolumeUse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeUse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeUse".into()
-    }
-}
-/// The settings of the nodes' read caches.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct CacheSettings {
-    /// The limit on the memory of each node's cache, in bytes. 0 turns it off.
-    #[prost(uint64, tag = "1")]
-    pub max_bytes: u64,
-    /// The limit on its number of entries.
-    #[prost(uint64, tag = "2")]
-    pub max_entries: u64,
-    /// The limit on the age of an entry, in milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub ttl_ms: u64,
-    /// Whether entries are compressed with LZ4.
-    #[prost(bool, tag = "4")]
-    pub compress: bool,
-    /// How many bytes are fetched ahead of a sequential reader.
-    #[prost(uint64, tag = "5")]
-    pub read_ahead_bytes: u64,
-    /// A node empties its cache when this number changes.
-    #[prost(uint64, tag = "6")]
-    pub generation: u64,
-    /// The Redis servers through which the nodes share entries, as `host:port`.
-    #[prost(string, repeated, tag = "7")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The password for those servers. Empty if they need none.
-    #[prost(string, tag = "8")]
-    pub redis_password: ::prost::alloc::string::String,
-    /// The key with which entries in Redis are named, encrypted and authenticated. It has 32 bytes if there are servers.
-    #[prost(bytes = "vec", tag = "9")]
-    pub redis_key: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CacheSettings {
-    const NAME: &'static str = "CacheSettings";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheSettings".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheSettings".into()
-    }
-}
-/// The state of a read cache. The counters start with the process.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheStats {
-    /// The memory in use, in bytes.
-    #[prost(uint64, tag = "1")]
-    pub bytes: u64,
-    /// Number of entries.
-    #[prost(uint64, tag = "2")]
-    pub entries: u64,
-    /// The bytes that were served from memory, or by a fetch that was already in progress.
-    #[prost(uint64, tag = "3")]
-    pub hit_bytes: u64,
-    /// The bytes that were fetched from their origin, including those that were read ahead.
-    #[prost(uint64, tag = "4")]
-    pub fetched_bytes: u64,
-    /// The bytes that Redis has supplied.
-    #[prost(uint64, tag = "5")]
-    pub redis_hit_bytes: u64,
-    /// Number of requests to Redis that failed, or whose response was not authentic.
-    #[prost(uint64, tag = "6")]
-    pub redis_errors: u64,
-    /// Number of entries that were dropped because of a limit.
-    #[prost(uint64, tag = "7")]
-    pub evictions: u64,
-}
-impl ::prost::Name for CacheStats {
-    const NAME: &'static str = "CacheStats";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheStats".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheStats".into()
-    }
-}
-/// Request of the `SubmitWork` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct SubmitWorkRequest {
-    /// See `CommitRecordsRequest`.
-    #[prost(map = "string, uint64", tag = "1")]
-    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
-    /// The records to write.
-    #[prost(map = "string, string", tag = "2")]
-    pub put: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The work, in the stored form of `schema::backups::Work`.
-    #[prost(string, tag = "3")]
-    pub work: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SubmitWorkRequest {
-    const NAME: &'static str = "SubmitWorkRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SubmitWorkRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SubmitWorkRequest".into()
     }
 }
 /// Request of the `RewindVolumes` call.
@@ -7703,6 +7427,53 @@ impl ::prost::Name for FlattenVolumeRequest {
         "/blockd.v1.FlattenVolumeRequest".into()
     }
 }
+/// A volume's hold, without its ticket.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hold {
+    /// The kind of the hold.
+    #[prost(enumeration = "HoldKind", tag = "301")]
+    pub kind: i32,
+    /// See `HoldChange`.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// The number of manual snapshots in the volume's cold copy. Unset if the cluster does not know them.
+    #[prost(uint64, optional, tag = "13")]
+    pub cold_snapshots: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Hold {
+    const NAME: &'static str = "Hold";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Hold".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Hold".into()
+    }
+}
+/// When guests have used a volume. Attaches under a hold, and reads of snapshots, do not count.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeUse {
+    /// When the volume was created, in Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub created_ms: u64,
+    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has.
+    #[prost(uint64, tag = "2")]
+    pub last_used_ms: u64,
+    /// When guests attached, in Unix milliseconds: the latest 32 times, oldest first. Attaches less than a minute after
+    /// the previous one are left out.
+    #[prost(uint64, repeated, tag = "3")]
+    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for VolumeUse {
+    const NAME: &'static str = "VolumeUse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeUse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeUse".into()
+    }
+}
 /// The purpose of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -8530,6 +8301,1735 @@ impl ::prost::Name for RecordAuditRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.RecordAuditRequest".into()
+    }
+}
+/// A configuration file to apply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct ApplyConfigRequest {
+    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// Checks and lists the changes without making them.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
+    #[prost(bool, tag = "3")]
+    pub allow_moves: bool,
+    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
+    #[prost(bool, tag = "4")]
+    pub confirm: bool,
+}
+impl ::prost::Name for ApplyConfigRequest {
+    const NAME: &'static str = "ApplyConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ApplyConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ApplyConfigRequest".into()
+    }
+}
+/// The differences that were found between a configuration file and the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigChanges {
+    /// Whether the changes were only checked.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+    /// The changes, in the order in which they are made.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+}
+impl ::prost::Name for ConfigChanges {
+    const NAME: &'static str = "ConfigChanges";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChanges".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChanges".into()
+    }
+}
+/// One change, which is one call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigChange {
+    /// Whether the object is created or changed.
+    #[prost(enumeration = "ConfigAction", tag = "1")]
+    pub action: i32,
+    /// The kind of the object.
+    #[prost(enumeration = "ConfigKind", tag = "2")]
+    pub kind: i32,
+    /// Name of the object.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The line of its entry in the file, from 1.
+    #[prost(uint64, tag = "4")]
+    pub line: u64,
+    /// The values that change, such as `size 1GiB -> 2GiB`.
+    #[prost(string, repeated, tag = "5")]
+    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the change reduces the protection of data.
+    #[prost(bool, tag = "6")]
+    pub needs_confirmation: bool,
+    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
+    #[prost(bool, tag = "7")]
+    pub checked: bool,
+    /// The job that the change has started.
+    #[prost(uint64, optional, tag = "8")]
+    pub job: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ConfigChange {
+    const NAME: &'static str = "ConfigChange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChange".into()
+    }
+}
+/// Asks for the cluster's objects as a configuration file.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportConfigRequest {}
+impl ::prost::Name for ExportConfigRequest {
+    const NAME: &'static str = "ExportConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportConfigRequest".into()
+    }
+}
+/// A configuration file that describes the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportedConfig {
+    /// The text of the file, as YAML.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// The same contents as a JSON object.
+    #[prost(string, tag = "2")]
+    pub config: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ExportedConfig {
+    const NAME: &'static str = "ExportedConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportedConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportedConfig".into()
+    }
+}
+/// Request of the `ListMetads` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMetadsRequest {}
+impl ::prost::Name for ListMetadsRequest {
+    const NAME: &'static str = "ListMetadsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListMetadsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListMetadsRequest".into()
+    }
+}
+/// The enrolled metads.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Metads {
+    /// The voters and the standbys, by id.
+    #[prost(message, repeated, tag = "1")]
+    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
+}
+impl ::prost::Name for Metads {
+    const NAME: &'static str = "Metads";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Metads".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Metads".into()
+    }
+}
+/// Request of the `AddMetad` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddMetadRequest {
+    /// Id of an enrolled metad.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for AddMetadRequest {
+    const NAME: &'static str = "AddMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddMetadRequest".into()
+    }
+}
+/// Request of the `SetMetadAddresses` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetMetadAddressesRequest {
+    /// The id and the new address of each member that has moved.
+    #[prost(message, repeated, tag = "1")]
+    pub members: ::prost::alloc::vec::Vec<MetadMember>,
+}
+impl ::prost::Name for SetMetadAddressesRequest {
+    const NAME: &'static str = "SetMetadAddressesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetMetadAddressesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetMetadAddressesRequest".into()
+    }
+}
+/// Request of the `RemoveMetad` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveMetadRequest {
+    /// Id of the metad to remove.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// If true, the metad only leaves the Raft group and remains a standby.
+    #[prost(bool, tag = "130")]
+    pub demote: bool,
+}
+impl ::prost::Name for RemoveMetadRequest {
+    const NAME: &'static str = "RemoveMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemoveMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemoveMetadRequest".into()
+    }
+}
+/// The cluster settings.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Settings {
+    /// One entry per setting. docs/reference/configuration.md lists them.
+    #[prost(message, repeated, tag = "1")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+}
+impl ::prost::Name for Settings {
+    const NAME: &'static str = "Settings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Settings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Settings".into()
+    }
+}
+/// Request of the `GetConfig` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetConfigRequest {}
+impl ::prost::Name for GetConfigRequest {
+    const NAME: &'static str = "GetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GetConfigRequest".into()
+    }
+}
+/// Request of the `SetConfig` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetConfigRequest {
+    /// Name of the setting.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// New value, such as `20s` or `90`.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetConfigRequest {
+    const NAME: &'static str = "SetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetConfigRequest".into()
+    }
+}
+/// Request of the `ListEvents` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEventsRequest {
+    /// Return only events with a greater sequence number.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// Maximum number of events to return.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+impl ::prost::Name for ListEventsRequest {
+    const NAME: &'static str = "ListEventsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListEventsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListEventsRequest".into()
+    }
+}
+/// A range of the event log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Events {
+    /// The matching events.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+}
+impl ::prost::Name for Events {
+    const NAME: &'static str = "Events";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Events".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Events".into()
+    }
+}
+/// An entry of the cluster's event log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// Sequence number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Time on the leader's wall clock, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// How much attention it needs.
+    #[prost(enumeration = "Severity", tag = "303")]
+    pub severity: i32,
+    /// Type of the event.
+    #[prost(enumeration = "EventKind", tag = "304")]
+    pub kind: i32,
+    /// Human-readable description.
+    #[prost(string, tag = "5")]
+    pub text: ::prost::alloc::string::String,
+    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
+    #[prost(string, tag = "130")]
+    pub caller: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Event {
+    const NAME: &'static str = "Event";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Event".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Event".into()
+    }
+}
+/// Request of the `ListVersions` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListVersionsRequest {}
+impl ::prost::Name for ListVersionsRequest {
+    const NAME: &'static str = "ListVersionsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListVersionsRequest".into()
+    }
+}
+/// The cluster's feature level, and the daemons that determine it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Versions {
+    /// The feature level in force.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// Whether the setting `hold_level` is on.
+    #[prost(bool, tag = "2")]
+    pub hold: bool,
+    /// The highest level that all daemons with a known release support.
+    #[prost(uint32, tag = "3")]
+    pub supported: u32,
+    /// All metads, and all nodes that have ever registered.
+    #[prost(message, repeated, tag = "4")]
+    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
+}
+impl ::prost::Name for Versions {
+    const NAME: &'static str = "Versions";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Versions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Versions".into()
+    }
+}
+/// The release of one daemon.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DaemonVersion {
+    /// Its program.
+    #[prost(enumeration = "DaemonKind", tag = "301")]
+    pub kind: i32,
+    /// Node name or metad id.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the daemon is running and reachable.
+    #[prost(bool, tag = "3")]
+    pub up: bool,
+    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// The lowest feature level that the daemon supports.
+    #[prost(uint32, tag = "5")]
+    pub level_min: u32,
+    /// The highest feature level that the daemon supports.
+    #[prost(uint32, tag = "6")]
+    pub level_max: u32,
+}
+impl ::prost::Name for DaemonVersion {
+    const NAME: &'static str = "DaemonVersion";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DaemonVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DaemonVersion".into()
+    }
+}
+/// The effect of a change on its object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The object is new.
+    Create = 1,
+    /// The object exists already.
+    Change = 2,
+}
+impl ConfigAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
+            Self::Create => "CONFIG_ACTION_CREATE",
+            Self::Change => "CONFIG_ACTION_CHANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_ACTION_CREATE" => Some(Self::Create),
+            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
+            _ => None,
+        }
+    }
+}
+/// The kinds of objects in a configuration file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A pool of drives.
+    Pool = 1,
+    /// A snapshot policy.
+    Policy = 2,
+    /// A class.
+    Class = 3,
+    /// A project.
+    Project = 4,
+    /// A volume.
+    Volume = 5,
+    /// A storage tier.
+    Tier = 6,
+    /// The settings of the read caches.
+    Cache = 7,
+    /// A lifecycle rule.
+    Rule = 8,
+}
+impl ConfigKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
+            Self::Pool => "CONFIG_KIND_POOL",
+            Self::Policy => "CONFIG_KIND_POLICY",
+            Self::Class => "CONFIG_KIND_CLASS",
+            Self::Project => "CONFIG_KIND_PROJECT",
+            Self::Volume => "CONFIG_KIND_VOLUME",
+            Self::Tier => "CONFIG_KIND_TIER",
+            Self::Cache => "CONFIG_KIND_CACHE",
+            Self::Rule => "CONFIG_KIND_RULE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_KIND_POOL" => Some(Self::Pool),
+            "CONFIG_KIND_POLICY" => Some(Self::Policy),
+            "CONFIG_KIND_CLASS" => Some(Self::Class),
+            "CONFIG_KIND_PROJECT" => Some(Self::Project),
+            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
+            "CONFIG_KIND_TIER" => Some(Self::Tier),
+            "CONFIG_KIND_CACHE" => Some(Self::Cache),
+            "CONFIG_KIND_RULE" => Some(Self::Rule),
+            _ => None,
+        }
+    }
+}
+/// How much attention an event needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The event is part of normal operation.
+    Info = 1,
+    /// The event may need attention.
+    Warn = 2,
+    /// The event needs attention now.
+    Error = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Info => "SEVERITY_INFO",
+            Self::Warn => "SEVERITY_WARN",
+            Self::Error => "SEVERITY_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_INFO" => Some(Self::Info),
+            "SEVERITY_WARN" => Some(Self::Warn),
+            "SEVERITY_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+/// The program of a daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DaemonKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The storage daemon.
+    Blockd = 1,
+    /// The metadata daemon.
+    Metad = 2,
+}
+impl DaemonKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
+            Self::Blockd => "DAEMON_KIND_BLOCKD",
+            Self::Metad => "DAEMON_KIND_METAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
+            "DAEMON_KIND_METAD" => Some(Self::Metad),
+            _ => None,
+        }
+    }
+}
+/// A list of standbys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Standbys {
+    /// The standbys, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub standbys: ::prost::alloc::vec::Vec<Standby>,
+    /// How the standbys of each repository are kept current.
+    #[prost(message, repeated, tag = "2")]
+    pub sources: ::prost::alloc::vec::Vec<StandbySource>,
+}
+impl ::prost::Name for Standbys {
+    const NAME: &'static str = "Standbys";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standbys".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standbys".into()
+    }
+}
+/// A volume that follows the backups of another cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Standby {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The repository with those backups.
+    #[prost(string, tag = "2")]
+    pub repository: ::prost::alloc::string::String,
+    /// Its state.
+    #[prost(enumeration = "StandbyState", tag = "3")]
+    pub state: i32,
+    /// The age of its data in milliseconds. Before the first update, the time since it was added.
+    #[prost(uint64, tag = "4")]
+    pub lag_ms: u64,
+    /// The lag above which the cluster warns.
+    #[prost(uint64, tag = "5")]
+    pub max_lag_ms: u64,
+    /// The id of the backup that it holds.
+    #[prost(string, optional, tag = "6")]
+    pub backup: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the cluster that made that backup.
+    #[prost(string, optional, tag = "7")]
+    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why the latest update failed, if it did.
+    #[prost(string, optional, tag = "8")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the other cluster took the snapshot of that backup.
+    #[prost(uint64, optional, tag = "9")]
+    pub taken_ms: ::core::option::Option<u64>,
+    /// When the standby had that backup completely.
+    #[prost(uint64, optional, tag = "10")]
+    pub synced_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Standby {
+    const NAME: &'static str = "Standby";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standby".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standby".into()
+    }
+}
+/// How the standbys of one repository are kept current.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbySource {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// A new volume in the repository gets a standby if its name matches one of these.
+    #[prost(string, repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes that get none, because their standby was removed or promoted.
+    #[prost(string, repeated, tag = "3")]
+    pub excluded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How often the repository is checked for new backups.
+    #[prost(uint64, tag = "4")]
+    pub interval_ms: u64,
+}
+impl ::prost::Name for StandbySource {
+    const NAME: &'static str = "StandbySource";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbySource".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbySource".into()
+    }
+}
+/// Request of the `AddStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddStandbysRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// Names of volumes, or patterns with `*` and `?`.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
+    /// The call is refused if it selects any other existing volume.
+    #[prost(string, repeated, tag = "3")]
+    pub replace: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The lag above which the cluster warns. The default is 45 minutes.
+    #[prost(uint64, optional, tag = "4")]
+    pub max_lag_ms: ::core::option::Option<u64>,
+    /// How often the repository is checked for new backups. The default is a minute.
+    #[prost(uint64, optional, tag = "5")]
+    pub interval_ms: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AddStandbysRequest {
+    const NAME: &'static str = "AddStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddStandbysRequest".into()
+    }
+}
+/// Request of the `SyncStandbys` and `RemoveStandbys` calls.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StandbysRequest {
+    const NAME: &'static str = "StandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbysRequest".into()
+    }
+}
+/// Request of the `PromoteStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteStandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether to do without the repository. The other cluster then remains the owner of the backups.
+    #[prost(bool, tag = "2")]
+    pub offline: bool,
+    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
+    #[prost(bool, tag = "3")]
+    pub latest: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for PromoteStandbysRequest {
+    const NAME: &'static str = "PromoteStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PromoteStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PromoteStandbysRequest".into()
+    }
+}
+/// A list of tiers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tiers {
+    /// The tiers that have been set up, from hot to cold.
+    #[prost(message, repeated, tag = "1")]
+    pub tiers: ::prost::alloc::vec::Vec<Tier>,
+}
+impl ::prost::Name for Tiers {
+    const NAME: &'static str = "Tiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tiers".into()
+    }
+}
+/// A tier and its contents.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tier {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository.
+    #[prost(string, tag = "2")]
+    pub location: ::prost::alloc::string::String,
+    /// Number of its volumes.
+    #[prost(uint64, tag = "3")]
+    pub volumes: u64,
+    /// The data of those volumes, counting one copy.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The limit on that data.
+    #[prost(uint64, optional, tag = "5")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, tag = "6")]
+    pub cost_per_gb: f64,
+    /// The price of its data for one month.
+    #[prost(double, tag = "7")]
+    pub cost_per_month: f64,
+}
+impl ::prost::Name for Tier {
+    const NAME: &'static str = "Tier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tier".into()
+    }
+}
+/// The tiers of the volumes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeTiers {
+    /// The volumes, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeTier>,
+}
+impl ::prost::Name for VolumeTiers {
+    const NAME: &'static str = "VolumeTiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTiers".into()
+    }
+}
+/// The tier of one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeTier {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Its tier, unless its pool belongs to none.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Its pool.
+    #[prost(string, tag = "3")]
+    pub pool: ::prost::alloc::string::String,
+    /// The space that one copy occupies, or had occupied before the volume went cold.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The state of its cold copy, if it has one.
+    #[prost(enumeration = "ColdState", tag = "5")]
+    pub cold_state: i32,
+    /// When a guest last attached or detached, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub last_used_ms: u64,
+    /// Whether it is attached now.
+    #[prost(bool, tag = "7")]
+    pub attached: bool,
+}
+impl ::prost::Name for VolumeTier {
+    const NAME: &'static str = "VolumeTier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTier".into()
+    }
+}
+/// Request of the `SetTier` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository. A new tier needs this.
+    #[prost(string, optional, tag = "2")]
+    pub location: ::core::option::Option<::prost::alloc::string::String>,
+    /// The amount of data above which no volume is moved into the tier, or 0 for no limit.
+    #[prost(uint64, optional, tag = "3")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, optional, tag = "4")]
+    pub cost_per_gb: ::core::option::Option<f64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetTierRequest {
+    const NAME: &'static str = "SetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetTierRequest".into()
+    }
+}
+/// Request of the `UnsetTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnsetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for UnsetTierRequest {
+    const NAME: &'static str = "UnsetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.UnsetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.UnsetTierRequest".into()
+    }
+}
+/// Request of the `MoveToTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveToTierRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its new tier.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for MoveToTierRequest {
+    const NAME: &'static str = "MoveToTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MoveToTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MoveToTierRequest".into()
+    }
+}
+/// Request of the `RecallVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecallVolumeRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether to restore nothing. The volume keeps what it holds locally, and its backups are unpinned.
+    #[prost(bool, tag = "2")]
+    pub abandon: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether to leave out the snapshots whose backups are damaged, instead of failing.
+    #[prost(bool, tag = "4")]
+    pub skip_damaged: bool,
+}
+impl ::prost::Name for RecallVolumeRequest {
+    const NAME: &'static str = "RecallVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecallVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecallVolumeRequest".into()
+    }
+}
+/// A list of lifecycle rules.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRules {
+    /// The rules, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<LifecycleRule>,
+}
+impl ::prost::Name for LifecycleRules {
+    const NAME: &'static str = "LifecycleRules";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRules".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRules".into()
+    }
+}
+/// A rule that moves or deletes the objects which meet all its conditions.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRule {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its action. If several rules select an object, the one that goes furthest wins.
+    #[prost(enumeration = "LifecycleAction", tag = "2")]
+    pub action: i32,
+    /// Whether it is applied.
+    #[prost(bool, tag = "3")]
+    pub enabled: bool,
+    /// Whether it selects snapshots instead of volumes.
+    #[prost(bool, tag = "4")]
+    pub snapshots: bool,
+    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
+    #[prost(string, optional, tag = "5")]
+    pub pattern: ::core::option::Option<::prost::alloc::string::String>,
+    /// The conditions on the object's labels.
+    #[prost(string, optional, tag = "6")]
+    pub selector: ::core::option::Option<::prost::alloc::string::String>,
+    /// The tier in which a volume must be.
+    #[prost(enumeration = "TierLevel", tag = "7")]
+    pub from: i32,
+    /// The least time since a volume was used, or since a snapshot was taken.
+    #[prost(uint64, optional, tag = "8")]
+    pub min_age_ms: ::core::option::Option<u64>,
+    /// The least space that one replica of a volume occupies, or the least size of a snapshot.
+    #[prost(uint64, optional, tag = "9")]
+    pub min_bytes: ::core::option::Option<u64>,
+    /// A volume must have been attached less often than this per day.
+    #[prost(double, optional, tag = "10")]
+    pub max_accesses_per_day: ::core::option::Option<f64>,
+}
+impl ::prost::Name for LifecycleRule {
+    const NAME: &'static str = "LifecycleRule";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRule".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRule".into()
+    }
+}
+/// Request of the `SetLifecycleRule` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetLifecycleRuleRequest {
+    /// The rule.
+    #[prost(message, optional, tag = "1")]
+    pub rule: ::core::option::Option<LifecycleRule>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetLifecycleRuleRequest {
+    const NAME: &'static str = "SetLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `EnableLifecycleRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnableLifecycleRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether it is to be applied.
+    #[prost(bool, tag = "2")]
+    pub enabled: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for EnableLifecycleRuleRequest {
+    const NAME: &'static str = "EnableLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `PlanLifecycle` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanLifecycleRequest {
+    /// Evaluate only this rule, even if it is disabled.
+    #[prost(string, optional, tag = "1")]
+    pub rule: ::core::option::Option<::prost::alloc::string::String>,
+    /// Evaluate the rules as if this time had passed without any use.
+    #[prost(uint64, tag = "2")]
+    pub later_ms: u64,
+}
+impl ::prost::Name for PlanLifecycleRequest {
+    const NAME: &'static str = "PlanLifecycleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanLifecycleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanLifecycleRequest".into()
+    }
+}
+/// The steps that the lifecycle rules require.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecyclePlan {
+    /// The steps.
+    #[prost(message, repeated, tag = "1")]
+    pub steps: ::prost::alloc::vec::Vec<LifecycleStep>,
+}
+impl ::prost::Name for LifecyclePlan {
+    const NAME: &'static str = "LifecyclePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecyclePlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecyclePlan".into()
+    }
+}
+/// The action that a rule requires for one object.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LifecycleStep {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub object: ::prost::alloc::string::String,
+    /// The id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume_id: u64,
+    /// Name of the rule.
+    #[prost(string, tag = "3")]
+    pub rule: ::prost::alloc::string::String,
+    /// The action.
+    #[prost(enumeration = "LifecycleAction", tag = "4")]
+    pub action: i32,
+    /// The object's age, in the sense of the rule.
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+    /// The object's size, in the sense of the rule.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// Why the step is not taken, if it is not.
+    #[prost(string, optional, tag = "7")]
+    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for LifecycleStep {
+    const NAME: &'static str = "LifecycleStep";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleStep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleStep".into()
+    }
+}
+/// The settings of all read caches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheConfig {
+    /// The limit on the memory of each cache. 0 turns the caches off.
+    #[prost(uint64, tag = "1")]
+    pub max_bytes: u64,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, tag = "2")]
+    pub max_entries: u64,
+    /// The limit on the age of an entry.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// The most bytes that are fetched ahead of a sequential reader.
+    #[prost(uint64, tag = "5")]
+    pub read_ahead_bytes: u64,
+    /// The Redis servers through which the caches share entries, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for CacheConfig {
+    const NAME: &'static str = "CacheConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheConfig".into()
+    }
+}
+/// Request of the `SetCache` call. The settings that it omits keep their values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct SetCacheRequest {
+    /// The limit on the memory of each cache: 0, or at least 1 MiB.
+    #[prost(uint64, optional, tag = "1")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, optional, tag = "2")]
+    pub max_entries: ::core::option::Option<u64>,
+    /// The limit on the age of an entry, at least a second.
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, optional, tag = "4")]
+    pub compress: ::core::option::Option<bool>,
+    /// The most bytes that are fetched ahead of a sequential reader, up to 16 MiB.
+    #[prost(uint64, optional, tag = "5")]
+    pub read_ahead_bytes: ::core::option::Option<u64>,
+    /// The Redis servers, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Their password, or the empty string for none.
+    #[prost(string, optional, tag = "7")]
+    pub redis_password: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether to stop using Redis, and to forget its password and the key of its entries.
+    #[prost(bool, tag = "8")]
+    pub no_redis: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "9")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetCacheRequest {
+    const NAME: &'static str = "SetCacheRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetCacheRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetCacheRequest".into()
+    }
+}
+/// Request of the `DeleteByRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteByRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub rule: ::prost::alloc::string::String,
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub object: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeleteByRuleRequest {
+    const NAME: &'static str = "DeleteByRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeleteByRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeleteByRuleRequest".into()
+    }
+}
+/// The settings of the nodes' read caches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct CacheSettings {
+    /// The limit on the memory of each node's cache, in bytes. 0 turns it off.
+    #[prost(uint64, tag = "1")]
+    pub max_bytes: u64,
+    /// The limit on its number of entries.
+    #[prost(uint64, tag = "2")]
+    pub max_entries: u64,
+    /// The limit on the age of an entry, in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// Whether entries are compressed with LZ4.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// How many bytes are fetched ahead of a sequential reader.
+    #[prost(uint64, tag = "5")]
+    pub read_ahead_bytes: u64,
+    /// A node empties its cache when this number changes.
+    #[prost(uint64, tag = "6")]
+    pub generation: u64,
+    /// The Redis servers through which the nodes share entries, as `host:port`.
+    #[prost(string, repeated, tag = "7")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The password for those servers. Empty if they need none.
+    #[prost(string, tag = "8")]
+    pub redis_password: ::prost::alloc::string::String,
+    /// The key with which entries in Redis are named, encrypted and authenticated. It has 32 bytes if there are servers.
+    #[prost(bytes = "vec", tag = "9")]
+    pub redis_key: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CacheSettings {
+    const NAME: &'static str = "CacheSettings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheSettings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheSettings".into()
+    }
+}
+/// The state of a read cache. The counters start with the process.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheStats {
+    /// The memory in use, in bytes.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// Number of entries.
+    #[prost(uint64, tag = "2")]
+    pub entries: u64,
+    /// The bytes that were served from memory, or by a fetch that was already in progress.
+    #[prost(uint64, tag = "3")]
+    pub hit_bytes: u64,
+    /// The bytes that were fetched from their origin, including those that were read ahead.
+    #[prost(uint64, tag = "4")]
+    pub fetched_bytes: u64,
+    /// The bytes that Redis has supplied.
+    #[prost(uint64, tag = "5")]
+    pub redis_hit_bytes: u64,
+    /// Number of requests to Redis that failed, or whose response was not authentic.
+    #[prost(uint64, tag = "6")]
+    pub redis_errors: u64,
+    /// Number of entries that were dropped because of a limit.
+    #[prost(uint64, tag = "7")]
+    pub evictions: u64,
+}
+impl ::prost::Name for CacheStats {
+    const NAME: &'static str = "CacheStats";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheStats".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheStats".into()
+    }
+}
+/// The state of a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StandbyState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Its data is within the allowed lag.
+    Current = 1,
+    /// Its data is older than the allowed lag.
+    Lagging = 2,
+    /// It has not received a backup yet.
+    Waiting = 3,
+    /// A newer backup is being copied into it.
+    Updating = 4,
+    /// Its latest update has failed.
+    Failed = 5,
+    /// It is becoming an ordinary volume.
+    Promoting = 6,
+}
+impl StandbyState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
+            Self::Current => "STANDBY_STATE_CURRENT",
+            Self::Lagging => "STANDBY_STATE_LAGGING",
+            Self::Waiting => "STANDBY_STATE_WAITING",
+            Self::Updating => "STANDBY_STATE_UPDATING",
+            Self::Failed => "STANDBY_STATE_FAILED",
+            Self::Promoting => "STANDBY_STATE_PROMOTING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STANDBY_STATE_CURRENT" => Some(Self::Current),
+            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
+            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
+            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
+            "STANDBY_STATE_FAILED" => Some(Self::Failed),
+            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
+            _ => None,
+        }
+    }
+}
+/// A tier of storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TierLevel {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The pool for volumes in active use.
+    Hot = 1,
+    /// A cheaper pool.
+    Warm = 2,
+    /// A backup repository.
+    Cold = 3,
+}
+impl TierLevel {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
+            Self::Hot => "TIER_LEVEL_HOT",
+            Self::Warm => "TIER_LEVEL_WARM",
+            Self::Cold => "TIER_LEVEL_COLD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
+            "TIER_LEVEL_HOT" => Some(Self::Hot),
+            "TIER_LEVEL_WARM" => Some(Self::Warm),
+            "TIER_LEVEL_COLD" => Some(Self::Cold),
+            _ => None,
+        }
+    }
+}
+/// Where the data of a volume with a cold copy is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ColdState {
+    /// The volume has no cold copy.
+    Unspecified = 0,
+    /// The cold copy is being made. All local data is intact.
+    Archiving = 1,
+    /// The cold copy is verified, and the local data is being freed.
+    Freeing = 2,
+    /// Only the repository has the data.
+    Cold = 3,
+    /// The cold copy is being restored.
+    Recalling = 4,
+    /// After a loss of metadata, a guest has used the volume although its data is in the repository.
+    Conflict = 5,
+}
+impl ColdState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COLD_STATE_UNSPECIFIED",
+            Self::Archiving => "COLD_STATE_ARCHIVING",
+            Self::Freeing => "COLD_STATE_FREEING",
+            Self::Cold => "COLD_STATE_COLD",
+            Self::Recalling => "COLD_STATE_RECALLING",
+            Self::Conflict => "COLD_STATE_CONFLICT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COLD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "COLD_STATE_ARCHIVING" => Some(Self::Archiving),
+            "COLD_STATE_FREEING" => Some(Self::Freeing),
+            "COLD_STATE_COLD" => Some(Self::Cold),
+            "COLD_STATE_RECALLING" => Some(Self::Recalling),
+            "COLD_STATE_CONFLICT" => Some(Self::Conflict),
+            _ => None,
+        }
+    }
+}
+/// The action of a lifecycle rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LifecycleAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Moves a volume to the hot tier.
+    MoveToHot = 1,
+    /// Moves a volume to the warm tier.
+    MoveToWarm = 2,
+    /// Moves a volume or a snapshot to the cold tier.
+    MoveToCold = 3,
+    /// Moves a volume to the trash, or deletes a snapshot.
+    Delete = 4,
+}
+impl LifecycleAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LIFECYCLE_ACTION_UNSPECIFIED",
+            Self::MoveToHot => "LIFECYCLE_ACTION_MOVE_TO_HOT",
+            Self::MoveToWarm => "LIFECYCLE_ACTION_MOVE_TO_WARM",
+            Self::MoveToCold => "LIFECYCLE_ACTION_MOVE_TO_COLD",
+            Self::Delete => "LIFECYCLE_ACTION_DELETE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LIFECYCLE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "LIFECYCLE_ACTION_MOVE_TO_HOT" => Some(Self::MoveToHot),
+            "LIFECYCLE_ACTION_MOVE_TO_WARM" => Some(Self::MoveToWarm),
+            "LIFECYCLE_ACTION_MOVE_TO_COLD" => Some(Self::MoveToCold),
+            "LIFECYCLE_ACTION_DELETE" => Some(Self::Delete),
+            _ => None,
+        }
+    }
+}
+/// A row that both the leader and the backup daemons may write.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRow {
+    /// Its key within its table: at most 512 bytes of printable ASCII.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The log index at which it was last written. It is not set in a commit.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// Its value, of at most 256 KiB. The type determines the table.
+    #[prost(message, optional, tag = "3")]
+    pub value: ::core::option::Option<::schema::Any>,
+}
+impl ::prost::Name for BackupRow {
+    const NAME: &'static str = "BackupRow";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupRow".into()
+    }
+}
+/// Identifies a `BackupRow`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRowId {
+    /// The name of the value's message, such as `Standby`.
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// The row's name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for BackupRowId {
+    const NAME: &'static str = "BackupRowId";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupRowId".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupRowId".into()
+    }
+}
+/// A condition of a commit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpectedRow {
+    /// The row.
+    #[prost(message, optional, tag = "1")]
+    pub row: ::core::option::Option<BackupRowId>,
+    /// The version that it must have, or 0 if it must not exist.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
+impl ::prost::Name for ExpectedRow {
+    const NAME: &'static str = "ExpectedRow";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExpectedRow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExpectedRow".into()
+    }
+}
+/// Request of the `ReadBackupState` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadBackupStateRequest {
+    /// If set, the call waits until the `revision` of its response would differ from this one, for up to three seconds.
+    /// If it still does not, the response has only `revision` and `wall_ms`.
+    #[prost(uint64, optional, tag = "1")]
+    pub changed_since: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ReadBackupStateRequest {
+    const NAME: &'static str = "ReadBackupStateRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReadBackupStateRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReadBackupStateRequest".into()
+    }
+}
+/// The state of backups, standbys and tiers at one log index.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupState {
+    /// The rows.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<BackupRow>,
+    /// The jobs of the backup daemons, without their results.
+    #[prost(message, repeated, tag = "2")]
+    pub tasks: ::prost::alloc::vec::Vec<super::rows::JobRow>,
+    /// The jumps of the cluster's clock.
+    #[prost(message, optional, tag = "3")]
+    pub timeline: ::core::option::Option<super::rows::Timeline>,
+    /// Whether automatic deletions and overwrites wait for a review, because the metadata was restored.
+    #[prost(bool, tag = "4")]
+    pub is_paused: bool,
+    /// A number that changes whenever one of the fields above does.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+    /// The cluster's clock, in Unix milliseconds. It is the leader's, unless that differs from those of the nodes.
+    #[prost(uint64, tag = "6")]
+    pub wall_ms: u64,
+}
+impl ::prost::Name for BackupState {
+    const NAME: &'static str = "BackupState";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupState".into()
+    }
+}
+/// Request of the `ListBackupRows` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListBackupRowsRequest {
+    /// See `BackupRowId`.
+    #[prost(string, tag = "1")]
+    pub table: ::prost::alloc::string::String,
+    /// Only the rows whose names start with this text are returned.
+    #[prost(string, tag = "2")]
+    pub prefix: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListBackupRowsRequest {
+    const NAME: &'static str = "ListBackupRowsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListBackupRowsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListBackupRowsRequest".into()
+    }
+}
+/// Response of the `ListBackupRows` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct BackupRows {
+    /// The rows, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<BackupRow>,
+}
+impl ::prost::Name for BackupRows {
+    const NAME: &'static str = "BackupRows";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupRows".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupRows".into()
+    }
+}
+/// A change of at most 1 MiB. All of it takes effect, or nothing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct BackupCommit {
+    /// If one of these conditions is not met, the commit fails with E2810.
+    #[prost(message, repeated, tag = "1")]
+    pub expected: ::prost::alloc::vec::Vec<ExpectedRow>,
+    /// The rows to delete, before any is written.
+    #[prost(message, repeated, tag = "2")]
+    pub delete: ::prost::alloc::vec::Vec<BackupRowId>,
+    /// The rows to write.
+    #[prost(message, repeated, tag = "3")]
+    pub put: ::prost::alloc::vec::Vec<BackupRow>,
+    /// The holds to place, replace or release.
+    #[prost(message, repeated, tag = "4")]
+    pub holds: ::prost::alloc::vec::Vec<HoldChange>,
+    /// Claims, renews or ends a task. The commit fails with E2810 unless the task still has the version in this row.
+    #[prost(message, optional, tag = "5")]
+    pub task: ::core::option::Option<super::rows::JobRow>,
+    /// An entry for the event log, of one line and at most 1,000 bytes. Only a commit with an event enters the audit log.
+    #[prost(message, optional, tag = "6")]
+    pub event: ::core::option::Option<super::rows::NewEvent>,
+}
+impl ::prost::Name for BackupCommit {
+    const NAME: &'static str = "BackupCommit";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupCommit".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupCommit".into()
+    }
+}
+/// A change of a volume's hold.
+///
+/// A hold reserves a volume whose contents are absent or belong to a daemon, such as a standby. The volume can then be
+/// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
+/// cannot be cloned, and a snapshot of it must have a purpose among its marks. The hold also lasts through the trash.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct HoldChange {
+    /// The volume's id. A new hold is refused while the volume is attached or published.
+    #[prost(uint64, tag = "1")]
+    pub volume: u64,
+    /// Completes the sentence "Volume NAME is ...", and says what to do about it. If empty, the hold is released.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// The secret with which the holder opens the volume. Replacing or releasing it disconnects the previous holder.
+    #[prost(uint64, tag = "3")]
+    pub ticket: u64,
+    /// The kind of the hold.
+    #[prost(enumeration = "HoldKind", tag = "304")]
+    pub kind: i32,
+}
+impl ::prost::Name for HoldChange {
+    const NAME: &'static str = "HoldChange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HoldChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HoldChange".into()
+    }
+}
+/// Request of the `CommitBackupRows` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommitBackupRowsRequest {
+    /// The change.
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<BackupCommit>,
+    /// Request id. The mere renewal of a task has none, so that renewals do not displace other responses from the cache.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CommitBackupRowsRequest {
+    const NAME: &'static str = "CommitBackupRowsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CommitBackupRowsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CommitBackupRowsRequest".into()
+    }
+}
+/// The result of a commit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Committed {
+    /// The version of the rows and the task that were written.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The response for an administrator who has asked for the change.
+    #[prost(message, optional, tag = "2")]
+    pub accepted: ::core::option::Option<Accepted>,
+}
+impl ::prost::Name for Committed {
+    const NAME: &'static str = "Committed";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Committed".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Committed".into()
+    }
+}
+/// Request of the `SubmitWork` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitWorkRequest {
+    /// The changes that take effect together with the new task.
+    #[prost(message, optional, tag = "1")]
+    pub commit: ::core::option::Option<BackupCommit>,
+    /// The work.
+    #[prost(message, optional, tag = "2")]
+    pub work: ::core::option::Option<super::rows::TaskWork>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SubmitWorkRequest {
+    const NAME: &'static str = "SubmitWorkRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SubmitWorkRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SubmitWorkRequest".into()
     }
 }
 /// A list of backup repositories.
@@ -9549,564 +11049,6 @@ impl CoverageState {
             "COVERAGE_STATE_UNPROTECTED" => Some(Self::Unprotected),
             "COVERAGE_STATE_EXEMPT" => Some(Self::Exempt),
             "COVERAGE_STATE_ABSENT" => Some(Self::Absent),
-            _ => None,
-        }
-    }
-}
-/// A configuration file to apply.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct ApplyConfigRequest {
-    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
-    #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// Checks and lists the changes without making them.
-    #[prost(bool, tag = "2")]
-    pub dry_run: bool,
-    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
-    #[prost(bool, tag = "3")]
-    pub allow_moves: bool,
-    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
-    #[prost(bool, tag = "4")]
-    pub confirm: bool,
-}
-impl ::prost::Name for ApplyConfigRequest {
-    const NAME: &'static str = "ApplyConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ApplyConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ApplyConfigRequest".into()
-    }
-}
-/// The differences that were found between a configuration file and the cluster.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ConfigChanges {
-    /// Whether the changes were only checked.
-    #[prost(bool, tag = "1")]
-    pub dry_run: bool,
-    /// The changes, in the order in which they are made.
-    #[prost(message, repeated, tag = "2")]
-    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
-}
-impl ::prost::Name for ConfigChanges {
-    const NAME: &'static str = "ConfigChanges";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChanges".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChanges".into()
-    }
-}
-/// One change, which is one call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfigChange {
-    /// Whether the object is created or changed.
-    #[prost(enumeration = "ConfigAction", tag = "1")]
-    pub action: i32,
-    /// The kind of the object.
-    #[prost(enumeration = "ConfigKind", tag = "2")]
-    pub kind: i32,
-    /// Name of the object.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// The line of its entry in the file, from 1.
-    #[prost(uint64, tag = "4")]
-    pub line: u64,
-    /// The values that change, such as `size 1GiB -> 2GiB`.
-    #[prost(string, repeated, tag = "5")]
-    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether the change reduces the protection of data.
-    #[prost(bool, tag = "6")]
-    pub needs_confirmation: bool,
-    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
-    #[prost(bool, tag = "7")]
-    pub checked: bool,
-    /// The job that the change has started.
-    #[prost(uint64, optional, tag = "8")]
-    pub job: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ConfigChange {
-    const NAME: &'static str = "ConfigChange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChange".into()
-    }
-}
-/// Asks for the cluster's objects as a configuration file.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportConfigRequest {}
-impl ::prost::Name for ExportConfigRequest {
-    const NAME: &'static str = "ExportConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportConfigRequest".into()
-    }
-}
-/// A configuration file that describes the cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportedConfig {
-    /// The text of the file, as YAML.
-    #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// The same contents as a JSON object.
-    #[prost(string, tag = "2")]
-    pub config: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ExportedConfig {
-    const NAME: &'static str = "ExportedConfig";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportedConfig".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportedConfig".into()
-    }
-}
-/// Request of the `ListMetads` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListMetadsRequest {}
-impl ::prost::Name for ListMetadsRequest {
-    const NAME: &'static str = "ListMetadsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListMetadsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListMetadsRequest".into()
-    }
-}
-/// The enrolled metads.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Metads {
-    /// The voters and the standbys, by id.
-    #[prost(message, repeated, tag = "1")]
-    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
-}
-impl ::prost::Name for Metads {
-    const NAME: &'static str = "Metads";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Metads".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Metads".into()
-    }
-}
-/// Request of the `AddMetad` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddMetadRequest {
-    /// Id of an enrolled metad.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-}
-impl ::prost::Name for AddMetadRequest {
-    const NAME: &'static str = "AddMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddMetadRequest".into()
-    }
-}
-/// Request of the `SetMetadAddresses` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetMetadAddressesRequest {
-    /// The id and the new address of each member that has moved.
-    #[prost(message, repeated, tag = "1")]
-    pub members: ::prost::alloc::vec::Vec<MetadMember>,
-}
-impl ::prost::Name for SetMetadAddressesRequest {
-    const NAME: &'static str = "SetMetadAddressesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetMetadAddressesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetMetadAddressesRequest".into()
-    }
-}
-/// Request of the `RemoveMetad` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveMetadRequest {
-    /// Id of the metad to remove.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// If true, the metad only leaves the Raft group and remains a standby.
-    #[prost(bool, tag = "130")]
-    pub demote: bool,
-}
-impl ::prost::Name for RemoveMetadRequest {
-    const NAME: &'static str = "RemoveMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RemoveMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RemoveMetadRequest".into()
-    }
-}
-/// The cluster settings.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Settings {
-    /// One entry per setting. docs/reference/configuration.md lists them.
-    #[prost(message, repeated, tag = "1")]
-    pub settings: ::prost::alloc::vec::Vec<Setting>,
-}
-impl ::prost::Name for Settings {
-    const NAME: &'static str = "Settings";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Settings".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Settings".into()
-    }
-}
-/// Request of the `GetConfig` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetConfigRequest {}
-impl ::prost::Name for GetConfigRequest {
-    const NAME: &'static str = "GetConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GetConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GetConfigRequest".into()
-    }
-}
-/// Request of the `SetConfig` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetConfigRequest {
-    /// Name of the setting.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// New value, such as `20s` or `90`.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetConfigRequest {
-    const NAME: &'static str = "SetConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetConfigRequest".into()
-    }
-}
-/// Request of the `ListEvents` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListEventsRequest {
-    /// Return only events with a greater sequence number.
-    #[prost(uint64, tag = "1")]
-    pub after: u64,
-    /// Maximum number of events to return.
-    #[prost(uint32, tag = "2")]
-    pub limit: u32,
-}
-impl ::prost::Name for ListEventsRequest {
-    const NAME: &'static str = "ListEventsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListEventsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListEventsRequest".into()
-    }
-}
-/// A range of the event log.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Events {
-    /// The matching events.
-    #[prost(message, repeated, tag = "1")]
-    pub events: ::prost::alloc::vec::Vec<Event>,
-}
-impl ::prost::Name for Events {
-    const NAME: &'static str = "Events";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Events".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Events".into()
-    }
-}
-/// An entry of the cluster's event log.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Event {
-    /// Sequence number.
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// Time on the leader's wall clock, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub time_ms: u64,
-    /// How much attention it needs.
-    #[prost(enumeration = "Severity", tag = "303")]
-    pub severity: i32,
-    /// Type of the event.
-    #[prost(enumeration = "EventKind", tag = "304")]
-    pub kind: i32,
-    /// Human-readable description.
-    #[prost(string, tag = "5")]
-    pub text: ::prost::alloc::string::String,
-    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
-    #[prost(string, tag = "130")]
-    pub caller: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Event {
-    const NAME: &'static str = "Event";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Event".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Event".into()
-    }
-}
-/// Request of the `ListVersions` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListVersionsRequest {}
-impl ::prost::Name for ListVersionsRequest {
-    const NAME: &'static str = "ListVersionsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListVersionsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListVersionsRequest".into()
-    }
-}
-/// The cluster's feature level, and the daemons that determine it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Versions {
-    /// The feature level in force.
-    #[prost(uint32, tag = "1")]
-    pub level: u32,
-    /// Whether the setting `hold_level` is on.
-    #[prost(bool, tag = "2")]
-    pub hold: bool,
-    /// The highest level that all daemons with a known release support.
-    #[prost(uint32, tag = "3")]
-    pub supported: u32,
-    /// All metads, and all nodes that have ever registered.
-    #[prost(message, repeated, tag = "4")]
-    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
-}
-impl ::prost::Name for Versions {
-    const NAME: &'static str = "Versions";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Versions".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Versions".into()
-    }
-}
-/// The release of one daemon.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DaemonVersion {
-    /// Its program.
-    #[prost(enumeration = "DaemonKind", tag = "301")]
-    pub kind: i32,
-    /// Node name or metad id.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether the daemon is running and reachable.
-    #[prost(bool, tag = "3")]
-    pub up: bool,
-    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
-    #[prost(string, tag = "4")]
-    pub version: ::prost::alloc::string::String,
-    /// The lowest feature level that the daemon supports.
-    #[prost(uint32, tag = "5")]
-    pub level_min: u32,
-    /// The highest feature level that the daemon supports.
-    #[prost(uint32, tag = "6")]
-    pub level_max: u32,
-}
-impl ::prost::Name for DaemonVersion {
-    const NAME: &'static str = "DaemonVersion";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DaemonVersion".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DaemonVersion".into()
-    }
-}
-/// The effect of a change on its object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigAction {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The object is new.
-    Create = 1,
-    /// The object exists already.
-    Change = 2,
-}
-impl ConfigAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
-            Self::Create => "CONFIG_ACTION_CREATE",
-            Self::Change => "CONFIG_ACTION_CHANGE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_ACTION_CREATE" => Some(Self::Create),
-            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
-            _ => None,
-        }
-    }
-}
-/// The kinds of objects in a configuration file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// A pool of drives.
-    Pool = 1,
-    /// A snapshot policy.
-    Policy = 2,
-    /// A class.
-    Class = 3,
-    /// A project.
-    Project = 4,
-    /// A volume.
-    Volume = 5,
-    /// A storage tier.
-    Tier = 6,
-    /// The settings of the read caches.
-    Cache = 7,
-    /// A lifecycle rule.
-    Rule = 8,
-}
-impl ConfigKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
-            Self::Pool => "CONFIG_KIND_POOL",
-            Self::Policy => "CONFIG_KIND_POLICY",
-            Self::Class => "CONFIG_KIND_CLASS",
-            Self::Project => "CONFIG_KIND_PROJECT",
-            Self::Volume => "CONFIG_KIND_VOLUME",
-            Self::Tier => "CONFIG_KIND_TIER",
-            Self::Cache => "CONFIG_KIND_CACHE",
-            Self::Rule => "CONFIG_KIND_RULE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_KIND_POOL" => Some(Self::Pool),
-            "CONFIG_KIND_POLICY" => Some(Self::Policy),
-            "CONFIG_KIND_CLASS" => Some(Self::Class),
-            "CONFIG_KIND_PROJECT" => Some(Self::Project),
-            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
-            "CONFIG_KIND_TIER" => Some(Self::Tier),
-            "CONFIG_KIND_CACHE" => Some(Self::Cache),
-            "CONFIG_KIND_RULE" => Some(Self::Rule),
-            _ => None,
-        }
-    }
-}
-/// How much attention an event needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Severity {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The event is part of normal operation.
-    Info = 1,
-    /// The event may need attention.
-    Warn = 2,
-    /// The event needs attention now.
-    Error = 3,
-}
-impl Severity {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "SEVERITY_UNSPECIFIED",
-            Self::Info => "SEVERITY_INFO",
-            Self::Warn => "SEVERITY_WARN",
-            Self::Error => "SEVERITY_ERROR",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
-            "SEVERITY_INFO" => Some(Self::Info),
-            "SEVERITY_WARN" => Some(Self::Warn),
-            "SEVERITY_ERROR" => Some(Self::Error),
-            _ => None,
-        }
-    }
-}
-/// The program of a daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum DaemonKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The storage daemon.
-    Blockd = 1,
-    /// The metadata daemon.
-    Metad = 2,
-}
-impl DaemonKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
-            Self::Blockd => "DAEMON_KIND_BLOCKD",
-            Self::Metad => "DAEMON_KIND_METAD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
-            "DAEMON_KIND_METAD" => Some(Self::Metad),
             _ => None,
         }
     }
@@ -11291,9 +12233,9 @@ pub struct ClusterSample {
     /// The pools. Empty if the cluster has only the default pool.
     #[prost(message, repeated, tag = "185")]
     pub pools: ::prost::alloc::vec::Vec<Pool>,
-    /// The records from which the metrics of backups, standbys and tiers are computed.
-    #[prost(message, repeated, tag = "200")]
-    pub records: ::prost::alloc::vec::Vec<Record>,
+    /// The state from which the metrics of backups, standbys and tiers are computed.
+    #[prost(message, optional, tag = "201")]
+    pub backups: ::core::option::Option<BackupState>,
 }
 impl ::prost::Name for ClusterSample {
     const NAME: &'static str = "ClusterSample";
@@ -12959,822 +13901,6 @@ impl ::prost::Name for SnapshotPart {
         "/blockd.v1.SnapshotPart".into()
     }
 }
-/// A list of standbys.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Standbys {
-    /// The standbys, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub standbys: ::prost::alloc::vec::Vec<Standby>,
-    /// How the standbys of each repository are kept current.
-    #[prost(message, repeated, tag = "2")]
-    pub sources: ::prost::alloc::vec::Vec<StandbySource>,
-}
-impl ::prost::Name for Standbys {
-    const NAME: &'static str = "Standbys";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standbys".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standbys".into()
-    }
-}
-/// A volume that follows the backups of another cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Standby {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The repository with those backups.
-    #[prost(string, tag = "2")]
-    pub repository: ::prost::alloc::string::String,
-    /// Its state.
-    #[prost(enumeration = "StandbyState", tag = "3")]
-    pub state: i32,
-    /// The age of its data in milliseconds. Before the first update, the time since it was added.
-    #[prost(uint64, tag = "4")]
-    pub lag_ms: u64,
-    /// The lag above which the cluster warns.
-    #[prost(uint64, tag = "5")]
-    pub max_lag_ms: u64,
-    /// The id of the backup that it holds.
-    #[prost(string, optional, tag = "6")]
-    pub backup: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the cluster that made that backup.
-    #[prost(string, optional, tag = "7")]
-    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
-    /// Why the latest update failed, if it did.
-    #[prost(string, optional, tag = "8")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the other cluster took the snapshot of that backup.
-    #[prost(uint64, optional, tag = "9")]
-    pub taken_ms: ::core::option::Option<u64>,
-    /// When the standby had that backup completely.
-    #[prost(uint64, optional, tag = "10")]
-    pub synced_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Standby {
-    const NAME: &'static str = "Standby";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standby".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standby".into()
-    }
-}
-/// How the standbys of one repository are kept current.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StandbySource {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// A new volume in the repository gets a standby if its name matches one of these.
-    #[prost(string, repeated, tag = "2")]
-    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The volumes that get none, because their standby was removed or promoted.
-    #[prost(string, repeated, tag = "3")]
-    pub excluded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How often the repository is checked for new backups.
-    #[prost(uint64, tag = "4")]
-    pub interval_ms: u64,
-}
-impl ::prost::Name for StandbySource {
-    const NAME: &'static str = "StandbySource";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StandbySource".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StandbySource".into()
-    }
-}
-/// Request of the `AddStandbys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddStandbysRequest {
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "1")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// Names of volumes, or patterns with `*` and `?`.
-    #[prost(string, repeated, tag = "2")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
-    /// The call is refused if it selects any other existing volume.
-    #[prost(string, repeated, tag = "3")]
-    pub replace: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The lag above which the cluster warns. The default is 45 minutes.
-    #[prost(uint64, optional, tag = "4")]
-    pub max_lag_ms: ::core::option::Option<u64>,
-    /// How often the repository is checked for new backups. The default is a minute.
-    #[prost(uint64, optional, tag = "5")]
-    pub interval_ms: ::core::option::Option<u64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "6")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for AddStandbysRequest {
-    const NAME: &'static str = "AddStandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddStandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddStandbysRequest".into()
-    }
-}
-/// Request of the `SyncStandbys` and `RemoveStandbys` calls.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for StandbysRequest {
-    const NAME: &'static str = "StandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StandbysRequest".into()
-    }
-}
-/// Request of the `PromoteStandbys` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PromoteStandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether to do without the repository. The other cluster then remains the owner of the backups.
-    #[prost(bool, tag = "2")]
-    pub offline: bool,
-    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
-    #[prost(bool, tag = "3")]
-    pub latest: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for PromoteStandbysRequest {
-    const NAME: &'static str = "PromoteStandbysRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PromoteStandbysRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PromoteStandbysRequest".into()
-    }
-}
-/// A list of tiers.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tiers {
-    /// The tiers that have been set up, from hot to cold.
-    #[prost(message, repeated, tag = "1")]
-    pub tiers: ::prost::alloc::vec::Vec<Tier>,
-}
-impl ::prost::Name for Tiers {
-    const NAME: &'static str = "Tiers";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tiers".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tiers".into()
-    }
-}
-/// A tier and its contents.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tier {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Its pool, or for the cold tier, its repository.
-    #[prost(string, tag = "2")]
-    pub location: ::prost::alloc::string::String,
-    /// Number of its volumes.
-    #[prost(uint64, tag = "3")]
-    pub volumes: u64,
-    /// The data of those volumes, counting one copy.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// The limit on that data.
-    #[prost(uint64, optional, tag = "5")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The price of 10^9 bytes for one month.
-    #[prost(double, tag = "6")]
-    pub cost_per_gb: f64,
-    /// The price of its data for one month.
-    #[prost(double, tag = "7")]
-    pub cost_per_month: f64,
-}
-impl ::prost::Name for Tier {
-    const NAME: &'static str = "Tier";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tier".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tier".into()
-    }
-}
-/// The tiers of the volumes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeTiers {
-    /// The volumes, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub volumes: ::prost::alloc::vec::Vec<VolumeTier>,
-}
-impl ::prost::Name for VolumeTiers {
-    const NAME: &'static str = "VolumeTiers";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeTiers".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeTiers".into()
-    }
-}
-/// The tier of one volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeTier {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Its tier, unless its pool belongs to none.
-    #[prost(enumeration = "TierLevel", tag = "2")]
-    pub tier: i32,
-    /// Its pool.
-    #[prost(string, tag = "3")]
-    pub pool: ::prost::alloc::string::String,
-    /// The space that one copy occupies, or had occupied before the volume went cold.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// The state of its cold copy, if it has one.
-    #[prost(enumeration = "ColdState", tag = "5")]
-    pub cold_state: i32,
-    /// When a guest last attached or detached, in Unix milliseconds.
-    #[prost(uint64, tag = "6")]
-    pub last_used_ms: u64,
-    /// Whether it is attached now.
-    #[prost(bool, tag = "7")]
-    pub attached: bool,
-}
-impl ::prost::Name for VolumeTier {
-    const NAME: &'static str = "VolumeTier";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeTier".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeTier".into()
-    }
-}
-/// Request of the `SetTier` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetTierRequest {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Its pool, or for the cold tier, its repository. A new tier needs this.
-    #[prost(string, optional, tag = "2")]
-    pub location: ::core::option::Option<::prost::alloc::string::String>,
-    /// The amount of data above which no volume is moved into the tier, or 0 for no limit.
-    #[prost(uint64, optional, tag = "3")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The price of 10^9 bytes for one month.
-    #[prost(double, optional, tag = "4")]
-    pub cost_per_gb: ::core::option::Option<f64>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetTierRequest {
-    const NAME: &'static str = "SetTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetTierRequest".into()
-    }
-}
-/// Request of the `UnsetTier` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UnsetTierRequest {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for UnsetTierRequest {
-    const NAME: &'static str = "UnsetTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.UnsetTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.UnsetTierRequest".into()
-    }
-}
-/// Request of the `MoveToTier` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MoveToTierRequest {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its new tier.
-    #[prost(enumeration = "TierLevel", tag = "2")]
-    pub tier: i32,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for MoveToTierRequest {
-    const NAME: &'static str = "MoveToTierRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MoveToTierRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MoveToTierRequest".into()
-    }
-}
-/// Request of the `RecallVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecallVolumeRequest {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether to restore nothing. The volume keeps what it holds locally, and its backups are unpinned.
-    #[prost(bool, tag = "2")]
-    pub abandon: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether to leave out the snapshots whose backups are damaged, instead of failing.
-    #[prost(bool, tag = "4")]
-    pub skip_damaged: bool,
-}
-impl ::prost::Name for RecallVolumeRequest {
-    const NAME: &'static str = "RecallVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecallVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecallVolumeRequest".into()
-    }
-}
-/// A list of lifecycle rules.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecycleRules {
-    /// The rules, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub rules: ::prost::alloc::vec::Vec<LifecycleRule>,
-}
-impl ::prost::Name for LifecycleRules {
-    const NAME: &'static str = "LifecycleRules";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleRules".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleRules".into()
-    }
-}
-/// A rule that moves or deletes the objects which meet all its conditions.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecycleRule {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its action. If several rules select an object, the one that goes furthest wins.
-    #[prost(enumeration = "LifecycleAction", tag = "2")]
-    pub action: i32,
-    /// Whether it is applied.
-    #[prost(bool, tag = "3")]
-    pub enabled: bool,
-    /// Whether it selects snapshots instead of volumes.
-    #[prost(bool, tag = "4")]
-    pub snapshots: bool,
-    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
-    #[prost(string, optional, tag = "5")]
-    pub pattern: ::core::option::Option<::prost::alloc::string::String>,
-    /// The conditions on the object's labels.
-    #[prost(string, optional, tag = "6")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
-    /// The tier in which a volume must be.
-    #[prost(enumeration = "TierLevel", tag = "7")]
-    pub from: i32,
-    /// The least time since a volume was used, or since a snapshot was taken.
-    #[prost(uint64, optional, tag = "8")]
-    pub min_age_ms: ::core::option::Option<u64>,
-    /// The least space that one replica of a volume occupies, or the least size of a snapshot.
-    #[prost(uint64, optional, tag = "9")]
-    pub min_bytes: ::core::option::Option<u64>,
-    /// A volume must have been attached less often than this per day.
-    #[prost(double, optional, tag = "10")]
-    pub max_accesses_per_day: ::core::option::Option<f64>,
-}
-impl ::prost::Name for LifecycleRule {
-    const NAME: &'static str = "LifecycleRule";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleRule".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleRule".into()
-    }
-}
-/// Request of the `SetLifecycleRule` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetLifecycleRuleRequest {
-    /// The rule.
-    #[prost(message, optional, tag = "1")]
-    pub rule: ::core::option::Option<LifecycleRule>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetLifecycleRuleRequest {
-    const NAME: &'static str = "SetLifecycleRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetLifecycleRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetLifecycleRuleRequest".into()
-    }
-}
-/// Request of the `EnableLifecycleRule` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnableLifecycleRuleRequest {
-    /// Name of the rule.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether it is to be applied.
-    #[prost(bool, tag = "2")]
-    pub enabled: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for EnableLifecycleRuleRequest {
-    const NAME: &'static str = "EnableLifecycleRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.EnableLifecycleRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.EnableLifecycleRuleRequest".into()
-    }
-}
-/// Request of the `PlanLifecycle` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PlanLifecycleRequest {
-    /// Evaluate only this rule, even if it is disabled.
-    #[prost(string, optional, tag = "1")]
-    pub rule: ::core::option::Option<::prost::alloc::string::String>,
-    /// Evaluate the rules as if this time had passed without any use.
-    #[prost(uint64, tag = "2")]
-    pub later_ms: u64,
-}
-impl ::prost::Name for PlanLifecycleRequest {
-    const NAME: &'static str = "PlanLifecycleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PlanLifecycleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PlanLifecycleRequest".into()
-    }
-}
-/// The steps that the lifecycle rules require.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LifecyclePlan {
-    /// The steps.
-    #[prost(message, repeated, tag = "1")]
-    pub steps: ::prost::alloc::vec::Vec<LifecycleStep>,
-}
-impl ::prost::Name for LifecyclePlan {
-    const NAME: &'static str = "LifecyclePlan";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecyclePlan".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecyclePlan".into()
-    }
-}
-/// The action that a rule requires for one object.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LifecycleStep {
-    /// `VOLUME` or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "1")]
-    pub object: ::prost::alloc::string::String,
-    /// The id of the volume.
-    #[prost(uint64, tag = "2")]
-    pub volume_id: u64,
-    /// Name of the rule.
-    #[prost(string, tag = "3")]
-    pub rule: ::prost::alloc::string::String,
-    /// The action.
-    #[prost(enumeration = "LifecycleAction", tag = "4")]
-    pub action: i32,
-    /// The object's age, in the sense of the rule.
-    #[prost(uint64, tag = "5")]
-    pub age_ms: u64,
-    /// The object's size, in the sense of the rule.
-    #[prost(uint64, tag = "6")]
-    pub bytes: u64,
-    /// Why the step is not taken, if it is not.
-    #[prost(string, optional, tag = "7")]
-    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for LifecycleStep {
-    const NAME: &'static str = "LifecycleStep";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LifecycleStep".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LifecycleStep".into()
-    }
-}
-/// The settings of all read caches.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheConfig {
-    /// The limit on the memory of each cache. 0 turns the caches off.
-    #[prost(uint64, tag = "1")]
-    pub max_bytes: u64,
-    /// The limit on the number of entries in each cache.
-    #[prost(uint64, tag = "2")]
-    pub max_entries: u64,
-    /// The limit on the age of an entry.
-    #[prost(uint64, tag = "3")]
-    pub ttl_ms: u64,
-    /// Whether entries in memory are compressed with LZ4.
-    #[prost(bool, tag = "4")]
-    pub compress: bool,
-    /// The most bytes that are fetched ahead of a sequential reader.
-    #[prost(uint64, tag = "5")]
-    pub read_ahead_bytes: u64,
-    /// The Redis servers through which the caches share entries, as `host:port`.
-    #[prost(string, repeated, tag = "6")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for CacheConfig {
-    const NAME: &'static str = "CacheConfig";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheConfig".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheConfig".into()
-    }
-}
-/// Request of the `SetCache` call. The settings that it omits keep their values.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct SetCacheRequest {
-    /// The limit on the memory of each cache: 0, or at least 1 MiB.
-    #[prost(uint64, optional, tag = "1")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The limit on the number of entries in each cache.
-    #[prost(uint64, optional, tag = "2")]
-    pub max_entries: ::core::option::Option<u64>,
-    /// The limit on the age of an entry, at least a second.
-    #[prost(uint64, optional, tag = "3")]
-    pub ttl_ms: ::core::option::Option<u64>,
-    /// Whether entries in memory are compressed with LZ4.
-    #[prost(bool, optional, tag = "4")]
-    pub compress: ::core::option::Option<bool>,
-    /// The most bytes that are fetched ahead of a sequential reader, up to 16 MiB.
-    #[prost(uint64, optional, tag = "5")]
-    pub read_ahead_bytes: ::core::option::Option<u64>,
-    /// The Redis servers, as `host:port`.
-    #[prost(string, repeated, tag = "6")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Their password, or the empty string for none.
-    #[prost(string, optional, tag = "7")]
-    pub redis_password: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether to stop using Redis, and to forget its password and the key of its entries.
-    #[prost(bool, tag = "8")]
-    pub no_redis: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "9")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetCacheRequest {
-    const NAME: &'static str = "SetCacheRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetCacheRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetCacheRequest".into()
-    }
-}
-/// Request of the `DeleteByRule` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeleteByRuleRequest {
-    /// Name of the rule.
-    #[prost(string, tag = "1")]
-    pub rule: ::prost::alloc::string::String,
-    /// `VOLUME` or `VOLUME@SNAPSHOT`.
-    #[prost(string, tag = "2")]
-    pub object: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeleteByRuleRequest {
-    const NAME: &'static str = "DeleteByRuleRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeleteByRuleRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeleteByRuleRequest".into()
-    }
-}
-/// The state of a standby.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum StandbyState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Its data is within the allowed lag.
-    Current = 1,
-    /// Its data is older than the allowed lag.
-    Lagging = 2,
-    /// It has not received a backup yet.
-    Waiting = 3,
-    /// A newer backup is being copied into it.
-    Updating = 4,
-    /// Its latest update has failed.
-    Failed = 5,
-    /// It is becoming an ordinary volume.
-    Promoting = 6,
-}
-impl StandbyState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
-            Self::Current => "STANDBY_STATE_CURRENT",
-            Self::Lagging => "STANDBY_STATE_LAGGING",
-            Self::Waiting => "STANDBY_STATE_WAITING",
-            Self::Updating => "STANDBY_STATE_UPDATING",
-            Self::Failed => "STANDBY_STATE_FAILED",
-            Self::Promoting => "STANDBY_STATE_PROMOTING",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "STANDBY_STATE_CURRENT" => Some(Self::Current),
-            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
-            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
-            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
-            "STANDBY_STATE_FAILED" => Some(Self::Failed),
-            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
-            _ => None,
-        }
-    }
-}
-/// A tier of storage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TierLevel {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The pool for volumes in active use.
-    Hot = 1,
-    /// A cheaper pool.
-    Warm = 2,
-    /// A backup repository.
-    Cold = 3,
-}
-impl TierLevel {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
-            Self::Hot => "TIER_LEVEL_HOT",
-            Self::Warm => "TIER_LEVEL_WARM",
-            Self::Cold => "TIER_LEVEL_COLD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
-            "TIER_LEVEL_HOT" => Some(Self::Hot),
-            "TIER_LEVEL_WARM" => Some(Self::Warm),
-            "TIER_LEVEL_COLD" => Some(Self::Cold),
-            _ => None,
-        }
-    }
-}
-/// Where the data of a volume with a cold copy is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ColdState {
-    /// The volume has no cold copy.
-    Unspecified = 0,
-    /// The cold copy is being made. All local data is intact.
-    Archiving = 1,
-    /// The cold copy is verified, and the local data is being freed.
-    Freeing = 2,
-    /// Only the repository has the data.
-    Cold = 3,
-    /// The cold copy is being restored.
-    Recalling = 4,
-    /// After a loss of metadata, a guest has used the volume although its data is in the repository.
-    Conflict = 5,
-}
-impl ColdState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "COLD_STATE_UNSPECIFIED",
-            Self::Archiving => "COLD_STATE_ARCHIVING",
-            Self::Freeing => "COLD_STATE_FREEING",
-            Self::Cold => "COLD_STATE_COLD",
-            Self::Recalling => "COLD_STATE_RECALLING",
-            Self::Conflict => "COLD_STATE_CONFLICT",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "COLD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "COLD_STATE_ARCHIVING" => Some(Self::Archiving),
-            "COLD_STATE_FREEING" => Some(Self::Freeing),
-            "COLD_STATE_COLD" => Some(Self::Cold),
-            "COLD_STATE_RECALLING" => Some(Self::Recalling),
-            "COLD_STATE_CONFLICT" => Some(Self::Conflict),
-            _ => None,
-        }
-    }
-}
-/// The action of a lifecycle rule.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum LifecycleAction {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Moves a volume to the hot tier.
-    MoveToHot = 1,
-    /// Moves a volume to the warm tier.
-    MoveToWarm = 2,
-    /// Moves a volume or a snapshot to the cold tier.
-    MoveToCold = 3,
-    /// Moves a volume to the trash, or deletes a snapshot.
-    Delete = 4,
-}
-impl LifecycleAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "LIFECYCLE_ACTION_UNSPECIFIED",
-            Self::MoveToHot => "LIFECYCLE_ACTION_MOVE_TO_HOT",
-            Self::MoveToWarm => "LIFECYCLE_ACTION_MOVE_TO_WARM",
-            Self::MoveToCold => "LIFECYCLE_ACTION_MOVE_TO_COLD",
-            Self::Delete => "LIFECYCLE_ACTION_DELETE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "LIFECYCLE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "LIFECYCLE_ACTION_MOVE_TO_HOT" => Some(Self::MoveToHot),
-            "LIFECYCLE_ACTION_MOVE_TO_WARM" => Some(Self::MoveToWarm),
-            "LIFECYCLE_ACTION_MOVE_TO_COLD" => Some(Self::MoveToCold),
-            "LIFECYCLE_ACTION_DELETE" => Some(Self::Delete),
-            _ => None,
-        }
-    }
-}
 redacted!(BackupPart);
 redacted!(JoinRequest);
 redacted!(EnrollRequest);
@@ -13791,19 +13917,18 @@ redacted!(CheckApiTokenRequest);
 redacted!(TokenResponse);
 redacted!(CreateApiTokenRequest);
 redacted!(ClaimVolumeRequest);
-redacted!(Record);
-redacted!(CommitRecordsRequest);
-redacted!(HoldChange);
-redacted!(CacheSettings);
-redacted!(SubmitWorkRequest);
 redacted!(SetAlertTargetRequest);
+redacted!(ApplyConfigRequest);
+redacted!(SetCacheRequest);
+redacted!(CacheSettings);
+redacted!(BackupRows);
+redacted!(BackupCommit);
+redacted!(HoldChange);
 redacted!(MetadataKey);
 redacted!(RepositoryAccess);
 redacted!(S3Credentials);
 redacted!(SetRepositoryRequest);
-redacted!(ApplyConfigRequest);
 redacted!(KeyExport);
-redacted!(SetCacheRequest);
 words!(Callers);
 words!(ObjectType);
 words!(MetadRole);
@@ -13816,6 +13941,7 @@ words!(SocketState);
 words!(Purpose);
 words!(EventKind);
 words!(JobKind);
+words!(SnapshotPurpose);
 words!(JobState);
 words!(HostAction);
 words!(NodeState);
@@ -13831,11 +13957,15 @@ words!(VolumeState);
 words!(ReplicaState);
 words!(WaitFor);
 words!(AlertKind);
-words!(CoverageState);
 words!(ConfigAction);
 words!(ConfigKind);
 words!(Severity);
 words!(DaemonKind);
+words!(StandbyState);
+words!(TierLevel);
+words!(ColdState);
+words!(LifecycleAction);
+words!(CoverageState);
 words!(Area);
 words!(Grade);
 words!(RepairKind);
@@ -13845,7 +13975,3 @@ words!(Health);
 words!(HistoryRange);
 words!(VolumeOrder);
 words!(VolumeFilter);
-words!(StandbyState);
-words!(TierLevel);
-words!(ColdState);
-words!(LifecycleAction);

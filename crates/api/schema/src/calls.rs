@@ -198,7 +198,9 @@ mod tests {
     fn a_field_that_is_named_like_a_secret_says_whether_it_is_one() {
         const WORDS: [&str; 5] = ["password", "secret", "token", "key", "credentials"];
         let secret = POOL.get_extension_by_name("blockd.v1.secret").unwrap();
-        let own = POOL.all_messages().filter(|message| message.package_name() == "blockd.v1");
+        let own = POOL
+            .all_messages()
+            .filter(|message| matches!(message.package_name(), "blockd.v1" | "blockd.rows"));
         let mut unmarked = Vec::new();
         for message in own.filter(|message| !message.is_map_entry()) {
             for field in message.fields() {
@@ -218,8 +220,6 @@ mod tests {
             return false;
         }
         fields(message).iter().any(|field| match field.descriptor.kind() {
-            // A sample has only the records that `keys_for_metrics` selects, and none of those is secret.
-            _ if field.descriptor.full_name() == "blockd.v1.ClusterSample.records" => false,
             Kind::Message(inner) if !field.is_secret => contains_secret(&inner, visited),
             _ => field.is_secret,
         })
@@ -232,7 +232,7 @@ mod tests {
             ("Backup", Callers::CLUSTER_ADMINS),
             ("ExportKeys", Callers::CLUSTER_ADMINS),
             ("InviteUser", Callers::CLUSTER_ADMINS),
-            ("ListRecords", metad_hosts),
+            ("ListBackupRows", metad_hosts),
             ("LogIn", metad_hosts),
             ("LogInWithOidc", metad_hosts),
             ("NodeService/Report", Callers::NODES),

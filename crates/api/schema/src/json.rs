@@ -22,6 +22,14 @@ pub fn of<M: prost::Name>(message: &M) -> Json {
     write(&dynamic.expect("the message matches its descriptor")).into()
 }
 
+/// Returns the JSON object of the message in `any`, or null if this release does not know its type.
+#[must_use]
+pub fn of_any(any: &crate::Any) -> Json {
+    let descriptor = crate::reflect::POOL.get_message_by_name(any.type_name());
+    let message = descriptor.and_then(|descriptor| DynamicMessage::decode(descriptor, &*any.value).ok());
+    message.map_or(Json::Null, |message| write(&message).into())
+}
+
 /// Returns the JSON object of a message whose type is known only at run time.
 #[must_use]
 pub fn write(message: &DynamicMessage) -> Object {
@@ -70,6 +78,9 @@ pub(crate) fn write_value(field: &Field, value: &Value) -> Json {
         Value::Bytes(bytes) => hex::encode(bytes).into(),
         Value::EnumNumber(number) => {
             field.descriptor.kind().as_enum().and_then(|all| word_of(all, *number)).into()
+        }
+        Value::Message(inner) if inner.descriptor().full_name() == "google.protobuf.Any" => {
+            inner.transcode_to().map_or(Json::Null, |any| of_any(&any))
         }
         Value::Message(inner) => write(inner).into(),
         Value::Map(map) => {

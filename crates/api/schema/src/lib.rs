@@ -10,35 +10,44 @@
 //! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates. Also the messages for users and logins |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
 //! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
+//! | `backup_daemons.proto` | blockd-backup to metad | Reading its work, and storing its progress |
 //! | `node.proto` | blockd to metad | Registration, measurements, and `proto::control` messages as opaque bytes |
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors |
+//!
+//! The files in `proto/rows/` define the [`rows`] of the metadata that programs other than metad read.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+// The generated code names types by the same paths in every crate.
+extern crate self as schema;
+
 pub mod access;
-pub mod alerts;
+mod any;
 pub mod audit;
 pub mod backups;
 pub mod calls;
 pub mod catalog;
 pub mod claim;
 pub mod event;
-pub mod hardware;
+mod job;
 pub mod json;
 pub mod marks;
 mod methods;
 pub mod placement;
-pub mod procedure;
 pub mod properties;
-pub mod publication;
 pub mod reflect;
 pub mod refusal;
 pub mod request;
 pub mod roles;
 pub mod selector;
+pub mod strict;
+pub mod table;
 pub mod telemetry;
 pub mod tiers;
+mod values;
+
+pub use any::Any;
 
 /// Implements `Display` and `FromStr` for a generated enum, with the words that JSON uses.
 macro_rules! words {
@@ -100,4 +109,10 @@ pub mod rpc {
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
 pub mod v1 {
     include!("../generated/blockd.v1.rs");
+}
+
+/// The generated messages and enums of the package `blockd.rows`.
+#[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
+pub mod rows {
+    include!("../generated/blockd.rows.rs");
 }

@@ -1,6 +1,7 @@
 //! Conversions and derived values of the generated messages.
 
 use crate::roles::{Callers, Principal, Rights};
+use crate::rows::Problem;
 use crate::v1::{self, ErrorDetail, NodeState, SnapshotName};
 use errors::{ErrorCode, Failure, exit};
 use proto::text::{approximate_duration, count, drive_id, format_size, list, text_if};
@@ -12,6 +13,12 @@ impl ErrorDetail {
     #[must_use]
     pub fn error_code(&self) -> ErrorCode {
         ErrorCode::received(self.code)
+    }
+
+    /// Returns [`Failure::summary`].
+    #[must_use]
+    pub fn summary(&self) -> String {
+        Failure::from(self.clone()).summary()
     }
 }
 
@@ -92,6 +99,14 @@ impl fmt::Display for v1::LoginSettings {
         let Some(provider) = &self.provider else { return f.write_str("Single sign-on:  off") };
         writeln!(f, "Single sign-on:  {} as client {}", provider.issuer, provider.client_id)?;
         write!(f, "Roles:           {} (from the claim {})", provider.roles.join(", "), provider.groups_claim)
+    }
+}
+
+impl Problem {
+    /// Returns whether both are the same problem. The texts may differ, because many contain counts or times.
+    #[must_use]
+    pub fn is_same(&self, other: &Problem) -> bool {
+        self.key == other.key
     }
 }
 
@@ -222,10 +237,10 @@ impl fmt::Display for v1::ConfigChange {
 }
 
 impl v1::Job {
-    /// Returns the result of a backup daemon, or null.
+    /// Returns the job's result, if it has one of this type.
     #[must_use]
-    pub fn result_json(&self) -> serde_json::Value {
-        self.result.parse().unwrap_or_default()
+    pub fn result<M: prost::Name + Default>(&self) -> Option<M> {
+        self.result.as_ref()?.get()
     }
 
     /// Returns whether the job will do no more work.

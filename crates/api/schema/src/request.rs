@@ -223,6 +223,10 @@ impl Summary {
                 elements.iter().for_each(|element| self.add_value(prefix, field, element))
             }
             _ if field.object != ObjectType::Unspecified => self.add_object(field, value),
+            // Its bytes may contain secrets.
+            Value::Message(inner) if inner.descriptor().full_name() == "google.protobuf.Any" => {
+                self.arguments.push(key);
+            }
             Value::Message(inner) if field.json.flatten => self.add_message(prefix, inner),
             Value::Message(inner) => self.add_message(&format!("{key}."), inner),
             Value::Map(entries) => {

@@ -3,7 +3,7 @@
 //! After changing a `.proto` file and the generated code, run `UPDATE_DOCS=1 cargo test -p schema`.
 #![cfg(test)]
 
-use prost_reflect::{DescriptorPool, FileDescriptor};
+use prost_reflect::{Cardinality, DescriptorPool, FileDescriptor};
 use schema::calls::{self, Call, Route};
 use schema::reflect::{Field, Kind, MessageDescriptor, fields, json_fields, word};
 use schema::roles::Principal;
@@ -13,7 +13,8 @@ use std::sync::LazyLock;
 
 /// Unlike the descriptors in the library, these have the comments.
 static SOURCES: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let files = fs::read_dir("proto/blockd").unwrap().map(|entry| entry.unwrap().path());
+    let entries = ["proto/blockd", "proto/rows"].into_iter().flat_map(|path| fs::read_dir(path).unwrap());
+    let files = entries.map(|entry| entry.unwrap().path());
     let mut compiler = protox::Compiler::new(["proto"]).unwrap();
     compiler.include_source_info(true).open_files(files).unwrap().descriptor_pool()
 });
@@ -57,13 +58,24 @@ fn or_null(schema: Value) -> Value {
     json!({"anyOf": [schema, {"type": "null"}]})
 }
 
+/// Returns the name of a message or an enum in the document, which has no packages. A type of the stored metadata gets a
+/// prefix if the API has a type with the same name.
+fn component_name(full_name: &str) -> String {
+    let (package, name) = full_name.rsplit_once('.').unwrap();
+    let namesake = format!("blockd.v1.{name}");
+    let is_in_api =
+        SOURCES.get_message_by_name(&namesake).is_some() || SOURCES.get_enum_by_name(&namesake).is_some();
+    if is_in_api && package != "blockd.v1" { format!("Stored{name}") } else { name.into() }
+}
+
 /// The named schemas that the operations refer to.
 #[derive(Default)]
 struct Components(Map<String, Value>);
 
 impl Components {
     fn define(&mut self, name: &str, schema: Value) -> Value {
-        self.0.insert(name.into(), schema);
+        let defined = self.0.entry(name).or_insert_with(|| schema.clone());
+        assert_eq!(*defined, schema, "two types have the name {name}");
         json!({"$ref": format!("#/components/schemas/{name}")})
     }
 
@@ -81,7 +93,20 @@ impl Components {
     fn message(&mut self, message: &MessageDescriptor, side: Side) -> Value {
         let mut schema = self.object(&json_fields(message), side);
         schema["description"] = description!(message).into();
-        if side == Side::Response { self.define(message.name(), schema) } else { schema }
+        if side == Side::Response {
+            self.define(&component_name(message.full_name()), schema)
+        } else {
+            schema
+        }
+    }
+
+    fn job_results(&mut self, pool: &DescriptorPool) -> Value {
+        let option = pool.get_extension_by_name("blockd.v1.job_result").unwrap();
+        let results = pool
+            .all_messages()
+            .filter(|message| message.options().get_extension(&option).as_bool() == Some(true));
+        let schemas = Vec::from_iter(results.map(|message| self.message(&message, Side::Response)));
+        json!({"anyOf": schemas})
     }
 
     fn field(&mut self, field: &Field, side: Side) -> Value {
@@ -96,8 +121,9 @@ impl Components {
                 several => self.object(&Vec::from_iter(several), side),
             }),
             kind => {
-                let may_be_null =
-                    options.nullable || descriptor.supports_presence() || kind.as_enum().is_some();
+                let is_optional =
+                    descriptor.supports_presence() && descriptor.cardinality() != Cardinality::Required;
+                let may_be_null = options.nullable || is_optional || kind.as_enum().is_some();
                 let value = self.value(field, kind, side);
                 let value = if may_be_null && side == Side::Response { or_null(value) } else { value };
                 if descriptor.is_list() { json!({"type": "array", "items": value}) } else { value }
@@ -127,6 +153,10 @@ impl Components {
             Kind::Double => json!({"type": "number"}),
             Kind::Float if side == Side::Response => json!({"type": "number"}),
             Kind::Sint64 if side == Side::Response => json!({"type": "integer"}),
+            Kind::Message(any) if field.descriptor.full_name() == "blockd.v1.Job.result" => {
+                self.job_results(any.parent_pool())
+            }
+            Kind::Message(any) if any.full_name() == "google.protobuf.Any" => json!({"type": "object"}),
             Kind::Message(message) => self.message(&message, side),
             Kind::Enum(all) => {
                 let values = all
@@ -135,7 +165,8 @@ impl Components {
                 let (lines, words): (String, Vec<_>) =
                     values.map(|(word, text)| (format!("\n- `{word}`: {text}"), word)).unzip();
                 let description = format!("{}\n{lines}", description!(all));
-                self.define(all.name(), json!({"type": "string", "enum": words, "description": description}))
+                let schema = json!({"type": "string", "enum": words, "description": description});
+                self.define(&component_name(all.full_name()), schema)
             }
             _ => panic!("the JSON does not support the type of {}", field.descriptor.full_name()),
         }

@@ -730,37 +730,6 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Storage>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/DescribeStorage", request.into_request()).await
         }
-        /// Returns records, optionally once they have changed.
-        pub async fn list_records(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Records>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/ListRecords", request.into_request()).await
-        }
-        /// Writes and deletes records, and changes holds, atomically.
-        pub async fn commit_records(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CommitRecordsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RecordsCommitted>,
-            tonic::Status,
-        > {
-            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/CommitRecords", request.into_request()).await
-        }
-        /// Deletes a record that metad cannot read, by its key. Backups are paused while there is one.
-        pub async fn discard_record(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/DiscardRecord", request.into_request()).await
-        }
-        /// Queues work that a backup daemon has found, together with changes of records.
-        pub async fn submit_work(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SubmitWorkRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.RecordService/SubmitWork", request.into_request()).await
-        }
         /// Returns volumes to their state of a past minute, either all of them or none. Their current contents are kept in
         /// snapshots. Fails while one of them is in use. `CloneVolume` clones a minute instead.
         pub async fn rewind_volumes(
@@ -1060,6 +1029,288 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.AuditService/RecordAudit", request.into_request()).await
         }
+        /// Returns the identity and Raft state of the metad that is called. Any metad responds, from its local
+        /// state.
+        pub async fn metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Metad", request.into_request()).await
+        }
+        /// Lists the enrolled metads.
+        pub async fn list_metads(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMetadsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListMetads", request.into_request()).await
+        }
+        /// Makes a standby a voter, or changes the address of a voter.
+        pub async fn add_metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddMetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddMetad", request.into_request()).await
+        }
+        /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
+        /// others, so that they can elect one, and then redirects the caller like any other call.
+        pub async fn set_metad_addresses(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetMetadAddressesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMetadAddresses", request.into_request()).await
+        }
+        /// Removes a metad from the Raft group and revokes its certificate.
+        pub async fn remove_metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveMetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveMetad", request.into_request()).await
+        }
+        /// Returns all cluster settings.
+        pub async fn get_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetConfig", request.into_request()).await
+        }
+        /// Changes one cluster setting and returns all settings.
+        pub async fn set_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetConfig", request.into_request()).await
+        }
+        /// Returns entries of the cluster's event log.
+        pub async fn list_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListEvents", request.into_request()).await
+        }
+        /// Streams the response of `ListEvents`, and then all later events.
+        pub async fn watch_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Events>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.ClusterService/WatchEvents",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchEvents"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
+        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
+        /// disconnects. It is safe to repeat the request.
+        pub async fn apply_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ApplyConfig", request.into_request()).await
+        }
+        /// Describes the objects that the caller may see as a configuration file.
+        pub async fn export_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportConfig", request.into_request()).await
+        }
+        /// Returns the cluster's feature level and the release of every daemon.
+        pub async fn list_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListVersionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
+        }
+        /// Lists the standbys with their lag.
+        pub async fn list_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Standbys>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListStandbys", request.into_request()).await
+        }
+        /// Keeps volumes current from the backups that another cluster makes.
+        pub async fn add_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddStandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/AddStandbys", request.into_request()).await
+        }
+        /// Updates standbys now, together with the other members of their groups.
+        pub async fn sync_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SyncStandbys", request.into_request()).await
+        }
+        /// Takes standbys over from the other cluster, and makes them writable.
+        pub async fn promote_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PromoteStandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/PromoteStandbys", request.into_request()).await
+        }
+        /// Stops updating standbys, and removes equal patterns. The volumes remain and become writable.
+        pub async fn remove_standbys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StandbysRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RemoveStandbys", request.into_request()).await
+        }
+        /// Lists the tiers with their usage and cost.
+        pub async fn list_tiers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Tiers>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListTiers", request.into_request()).await
+        }
+        /// Lists the tier of each volume.
+        pub async fn list_volume_tiers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeTiers>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListVolumeTiers", request.into_request()).await
+        }
+        /// Sets up or changes a tier. No volume moves.
+        pub async fn set_tier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetTierRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetTier", request.into_request()).await
+        }
+        /// Removes the settings of a tier. Its volumes stay where they are.
+        pub async fn unset_tier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UnsetTierRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/UnsetTier", request.into_request()).await
+        }
+        /// Moves a volume to another tier. A cold volume is recalled.
+        pub async fn move_to_tier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveToTierRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/MoveToTier", request.into_request()).await
+        }
+        /// Brings a cold volume back into the pool that it has left. A provisioner can give up no data, and its request
+        /// joins a recall that is under way.
+        pub async fn recall_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecallVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RecallVolume", request.into_request()).await
+        }
+        /// Lists the lifecycle rules.
+        pub async fn list_lifecycle_rules(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::LifecycleRules>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListLifecycleRules", request.into_request()).await
+        }
+        /// Creates or replaces a lifecycle rule. The rules are next applied an hour later.
+        pub async fn set_lifecycle_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetLifecycleRuleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetLifecycleRule", request.into_request()).await
+        }
+        /// Enables or disables a lifecycle rule.
+        pub async fn enable_lifecycle_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EnableLifecycleRuleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/EnableLifecycleRule", request.into_request()).await
+        }
+        /// Deletes a lifecycle rule. The volumes stay where they are.
+        pub async fn delete_lifecycle_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/DeleteLifecycleRule", request.into_request()).await
+        }
+        /// Returns what the lifecycle rules ask for. Nothing is changed.
+        pub async fn plan_lifecycle(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanLifecycleRequest>,
+        ) -> std::result::Result<tonic::Response<super::LifecyclePlan>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/PlanLifecycle", request.into_request()).await
+        }
+        /// Applies the lifecycle rules now.
+        pub async fn run_lifecycle(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ActionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RunLifecycle", request.into_request()).await
+        }
+        /// Returns the settings of the read caches.
+        pub async fn show_cache(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::CacheConfig>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ShowCache", request.into_request()).await
+        }
+        /// Changes settings of the read caches.
+        pub async fn set_cache(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetCacheRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetCache", request.into_request()).await
+        }
+        /// Empties all read caches within a few seconds.
+        pub async fn clear_cache(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ActionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ClearCache", request.into_request()).await
+        }
+        /// Deletes a snapshot, or moves a volume to the trash, provided that a lifecycle rule asks for it now.
+        pub async fn delete_by_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteByRuleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/DeleteByRule", request.into_request()).await
+        }
+        /// Returns the state that every daemon follows, optionally once it has changed. It has no secrets and no catalogs.
+        pub async fn read_backup_state(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadBackupStateRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupState>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupDaemonService/ReadBackupState", request.into_request()).await
+        }
+        /// Returns rows of one table.
+        pub async fn list_backup_rows(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListBackupRowsRequest>,
+        ) -> std::result::Result<tonic::Response<super::BackupRows>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupDaemonService/ListBackupRows", request.into_request()).await
+        }
+        /// Changes rows, holds and a task atomically.
+        pub async fn commit_backup_rows(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CommitBackupRowsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Committed>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupDaemonService/CommitBackupRows", request.into_request()).await
+        }
+        /// Queues work that a backup daemon has found, together with changes of rows.
+        pub async fn submit_work(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SubmitWorkRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupDaemonService/SubmitWork", request.into_request()).await
+        }
         /// Lists the backup repositories.
         pub async fn list_repositories(
             &mut self,
@@ -1246,112 +1497,6 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ReleaseFromBackups", request.into_request()).await
         }
-        /// Returns the identity and Raft state of the metad that is called. Any metad responds, from its local
-        /// state.
-        pub async fn metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Metad", request.into_request()).await
-        }
-        /// Lists the enrolled metads.
-        pub async fn list_metads(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListMetadsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListMetads", request.into_request()).await
-        }
-        /// Makes a standby a voter, or changes the address of a voter.
-        pub async fn add_metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddMetad", request.into_request()).await
-        }
-        /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
-        /// others, so that they can elect one, and then redirects the caller like any other call.
-        pub async fn set_metad_addresses(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetMetadAddressesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMetadAddresses", request.into_request()).await
-        }
-        /// Removes a metad from the Raft group and revokes its certificate.
-        pub async fn remove_metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveMetad", request.into_request()).await
-        }
-        /// Returns all cluster settings.
-        pub async fn get_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetConfig", request.into_request()).await
-        }
-        /// Changes one cluster setting and returns all settings.
-        pub async fn set_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetConfig", request.into_request()).await
-        }
-        /// Returns entries of the cluster's event log.
-        pub async fn list_events(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListEventsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListEvents", request.into_request()).await
-        }
-        /// Streams the response of `ListEvents`, and then all later events.
-        pub async fn watch_events(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListEventsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::Events>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WatchEvents",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchEvents"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
-        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
-        /// disconnects. It is safe to repeat the request.
-        pub async fn apply_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ApplyConfig", request.into_request()).await
-        }
-        /// Describes the objects that the caller may see as a configuration file.
-        pub async fn export_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportConfig", request.into_request()).await
-        }
-        /// Returns the cluster's feature level and the release of every daemon.
-        pub async fn list_versions(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListVersionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
-        }
         /// Returns the health and capacity of the cluster.
         pub async fn status(
             &mut self,
@@ -1465,154 +1610,6 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::EraseKeyRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.KeyService/EraseKey", request.into_request()).await
-        }
-        /// Lists the standbys with their lag.
-        pub async fn list_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Standbys>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListStandbys", request.into_request()).await
-        }
-        /// Keeps volumes current from the backups that another cluster makes.
-        pub async fn add_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddStandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/AddStandbys", request.into_request()).await
-        }
-        /// Updates standbys now, together with the other members of their groups.
-        pub async fn sync_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SyncStandbys", request.into_request()).await
-        }
-        /// Takes standbys over from the other cluster, and makes them writable.
-        pub async fn promote_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PromoteStandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/PromoteStandbys", request.into_request()).await
-        }
-        /// Stops updating standbys, and removes equal patterns. The volumes remain and become writable.
-        pub async fn remove_standbys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::StandbysRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RemoveStandbys", request.into_request()).await
-        }
-        /// Lists the tiers with their usage and cost.
-        pub async fn list_tiers(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::Tiers>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListTiers", request.into_request()).await
-        }
-        /// Lists the tier of each volume.
-        pub async fn list_volume_tiers(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::VolumeTiers>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListVolumeTiers", request.into_request()).await
-        }
-        /// Sets up or changes a tier. No volume moves.
-        pub async fn set_tier(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetTier", request.into_request()).await
-        }
-        /// Removes the settings of a tier. Its volumes stay where they are.
-        pub async fn unset_tier(
-            &mut self,
-            request: impl tonic::IntoRequest<super::UnsetTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/UnsetTier", request.into_request()).await
-        }
-        /// Moves a volume to another tier. A cold volume is recalled.
-        pub async fn move_to_tier(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MoveToTierRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/MoveToTier", request.into_request()).await
-        }
-        /// Brings a cold volume back into the pool that it has left. A provisioner can give up no data, and its request
-        /// joins a recall that is under way.
-        pub async fn recall_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RecallVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RecallVolume", request.into_request()).await
-        }
-        /// Lists the lifecycle rules.
-        pub async fn list_lifecycle_rules(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::LifecycleRules>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ListLifecycleRules", request.into_request()).await
-        }
-        /// Creates or replaces a lifecycle rule. The rules are next applied an hour later.
-        pub async fn set_lifecycle_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetLifecycleRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetLifecycleRule", request.into_request()).await
-        }
-        /// Enables or disables a lifecycle rule.
-        pub async fn enable_lifecycle_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::EnableLifecycleRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/EnableLifecycleRule", request.into_request()).await
-        }
-        /// Deletes a lifecycle rule. The volumes stay where they are.
-        pub async fn delete_lifecycle_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/DeleteLifecycleRule", request.into_request()).await
-        }
-        /// Returns what the lifecycle rules ask for. Nothing is changed.
-        pub async fn plan_lifecycle(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PlanLifecycleRequest>,
-        ) -> std::result::Result<tonic::Response<super::LifecyclePlan>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/PlanLifecycle", request.into_request()).await
-        }
-        /// Applies the lifecycle rules now.
-        pub async fn run_lifecycle(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/RunLifecycle", request.into_request()).await
-        }
-        /// Returns the settings of the read caches.
-        pub async fn show_cache(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::CacheConfig>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ShowCache", request.into_request()).await
-        }
-        /// Changes settings of the read caches.
-        pub async fn set_cache(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetCacheRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SetCache", request.into_request()).await
-        }
-        /// Empties all read caches within a few seconds.
-        pub async fn clear_cache(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ActionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/ClearCache", request.into_request()).await
-        }
-        /// Deletes a snapshot, or moves a volume to the trash, provided that a lifecycle rule asks for it now.
-        pub async fn delete_by_rule(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeleteByRuleRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.TierService/DeleteByRule", request.into_request()).await
         }
     }
 }

@@ -4,15 +4,15 @@
 //! only the repository's encrypted objects. A daemon that serves no backup holds no chunks and polls nothing.
 
 use crate::Daemon;
+use api::v1::{CacheConfig, CacheStats};
 use bytes::Bytes;
 use cache::{Limits, Lru, ReadAhead, Window};
+use client::backup_rows;
 use client::control::Control;
-use client::records;
 use proto::{Span, Time};
 use redis_cache::Redis;
 use repository::{BoxFuture, Repository};
-use schema::backups::ChunkCacheStats;
-use schema::tiers::cache::{Secret, Settings};
+use schema::rows::{ReadCache, ReadCacheSecret};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -47,44 +47,45 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[derive(Default)]
 struct State {
-    /// The latest records, or `None` before they were read. The cache is off until then.
-    records: Option<(Settings, Option<Secret>)>,
+    /// The latest rows, or `None` before they were read. The cache is off until then.
+    rows: Option<(ReadCache, Option<ReadCacheSecret>)>,
     read_ahead_bytes: u64,
     chunks: Lru<Arc<str>>,
     /// The most recently used chunk is at the back.
     recent: VecDeque<(Arc<str>, Bytes)>,
     redis: Option<Redis>,
     /// `redis_errors` covers only the clients that were replaced, and the fields that `chunks` has are unused.
-    counters: ChunkCacheStats,
+    counters: CacheStats,
     open_readers: usize,
     last_reader: u64,
 }
 
 impl State {
     fn generation(&self) -> u64 {
-        self.records.as_ref().map_or(0, |(settings, _)| settings.generation)
+        self.rows.as_ref().map_or(0, |(settings, _)| settings.generation)
     }
 
-    fn configure(&mut self, settings: Settings, secret: Option<Secret>) {
-        if self.records.as_ref().is_some_and(|old| old.0 == settings && old.1 == secret) {
+    fn configure(&mut self, settings: ReadCache, secret: Option<ReadCacheSecret>) {
+        if self.rows.as_ref().is_some_and(|old| old.0 == settings && old.1 == secret) {
             return;
         }
         if settings.generation != self.generation() {
             self.clear();
         }
+        let config = &settings.config;
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let max_bytes = settings.max_bytes.min(cache::host_limit(&meminfo).unwrap_or(u64::MAX));
-        let ttl = Span(settings.ttl_ms.saturating_mul(Span::millis(1).0));
+        let max_bytes = config.max_bytes.min(cache::host_limit(&meminfo).unwrap_or(u64::MAX));
+        let ttl = Span(config.ttl_ms.saturating_mul(Span::millis(1).0));
         self.chunks.set_limits(Limits {
             max_bytes,
-            max_entries: settings.max_entries,
+            max_entries: config.max_entries,
             ttl,
-            compress: settings.compress,
+            compress: config.compress,
         });
-        self.read_ahead_bytes = settings.read_ahead_bytes.min(max_bytes / READ_AHEAD_DIVISOR);
+        self.read_ahead_bytes = config.read_ahead_bytes.min(max_bytes / READ_AHEAD_DIVISOR);
         self.counters.redis_errors = self.stats().redis_errors;
-        self.redis = secret.as_ref().and_then(|secret| start_redis(&settings, secret));
-        self.records = Some((settings, secret));
+        self.redis = secret.as_ref().and_then(|secret| start_redis(config, secret));
+        self.rows = Some((settings, secret));
     }
 
     fn clear(&mut self) {
@@ -104,8 +105,8 @@ impl State {
         format!("chunk/{}/{key}", self.generation()).into_bytes()
     }
 
-    fn stats(&self) -> ChunkCacheStats {
-        ChunkCacheStats {
+    fn stats(&self) -> CacheStats {
+        CacheStats {
             bytes: self.chunks.bytes(),
             entries: self.chunks.entries(),
             evictions: self.chunks.evictions(),
@@ -115,15 +116,19 @@ impl State {
     }
 }
 
-fn start_redis(settings: &Settings, secret: &Secret) -> Option<Redis> {
-    if settings.max_bytes == 0 || settings.redis_hosts.is_empty() {
+fn start_redis(config: &CacheConfig, secret: &ReadCacheSecret) -> Option<Redis> {
+    if config.max_bytes == 0 || config.redis_hosts.is_empty() {
         return None;
     }
+    let Ok(key) = <[u8; 32]>::try_from(secret.redis_key.as_slice()) else {
+        tracing::warn!("the cache continues without Redis, because its key does not have 32 bytes");
+        return None;
+    };
     let started = Redis::start(&redis_cache::Settings {
-        hosts: settings.redis_hosts.clone(),
+        hosts: config.redis_hosts.clone(),
         password: secret.redis_password.clone(),
-        key: secret.redis_key,
-        ttl: Duration::from_millis(settings.ttl_ms),
+        key,
+        ttl: Duration::from_millis(config.ttl_ms),
         timeout: REDIS_TIMEOUT,
         value_max: SHARED_OBJECT_MAX,
     });
@@ -153,12 +158,12 @@ impl Cache {
     /// Applies the current settings, or keeps the previous ones if metad does not respond in time.
     async fn refresh(&self, control: &Control) {
         let both = futures_util::future::try_join(
-            records::get::<Settings>(control, ""),
-            records::get::<Secret>(control, ""),
+            backup_rows::get::<ReadCache>(control, ""),
+            backup_rows::get::<ReadCacheSecret>(control, ""),
         );
         if let Ok(Ok((settings, secret))) = timeout(REFRESH_INTERVAL, both).await {
             locked(&self.state).configure(
-                settings.map(|stored| stored.value).unwrap_or_default(),
+                settings.map_or_else(ReadCache::initial, |stored| stored.value),
                 secret.map(|stored| stored.value),
             );
         }
@@ -184,7 +189,7 @@ impl Cache {
 /// Follows the settings, frees expired chunks and publishes the statistics. Never returns.
 pub(crate) async fn run(daemon: &Daemon) {
     let cache = &daemon.cache;
-    let mut published = ChunkCacheStats::default();
+    let mut published = CacheStats::default();
     loop {
         cache.opened.notified().await;
         let mut used_at = Instant::now();

@@ -4,13 +4,15 @@
 //! only if it changes.
 
 use crate::{Daemon, Error, Result, hooks, repositories};
-use client::records;
+use api::v1::{ErrorDetail, JobState};
+use client::backup_rows;
 use errors::{ErrorCode, Failure};
 use schema::backups::health::Warning;
-use schema::backups::{
-    DaemonStatus, HostCheck, Need, Record, Records, RepositoryConfig, RepositoryStatus, Task, TaskState, Work,
+use schema::backups::state::BackupState;
+use schema::rows::task_work::Work;
+use schema::rows::{
+    DaemonStatus, HostCheck, Need, NeedKind, ReadCacheSecret, RepositoryConfig, RepositoryStatus,
 };
-use schema::tiers::cache::{Secret, Settings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,52 +29,52 @@ const RESULTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Never returns.
 pub(crate) async fn run(daemon: &Daemon) {
-    let mut changes = daemon.records.subscribe();
+    let mut changes = daemon.state.subscribe();
     // The latest result for each need, and when the next check is due.
     let mut results = BTreeMap::<Need, (HostCheck, Instant)>::new();
     loop {
-        let records = daemon.records();
-        let watched = records.needs();
+        let state = daemon.state();
+        let watched = state.needs();
         let mut needs = watched.clone();
-        // The settings of the cache are not among the watched records. Without metad, no result could be stored either.
-        if let Ok(cache) = records::read(&daemon.control, Settings::PREFIX).await {
-            needs.extend(cache.needs());
-            results.retain(|need, _| needs.contains_key(need));
-            needs.retain(|need, version| {
-                results.get(need).is_none_or(|(old, due)| old.version != *version || *due <= Instant::now())
-            });
-            let outcomes = futures_util::future::join_all(needs.keys().map(|need| check(daemon, need))).await;
-            for ((need, version), outcome) in needs.into_iter().zip(outcomes) {
-                let due = Instant::now() + pause(&records, &need, outcome.is_ok());
-                let failure = outcome.err().map(|error| error.failure().clone());
-                if failure.as_ref().is_none_or(|failure| failure.code != ErrorCode::NO_LEADER) {
-                    results.insert(need.clone(), (HostCheck { need, version, failure }, due));
-                }
+        results.retain(|need, _| needs.contains_key(need));
+        needs.retain(|need, version| {
+            results.get(need).is_none_or(|(old, due)| old.version != *version || *due <= Instant::now())
+        });
+        let outcomes = futures_util::future::join_all(needs.keys().map(|need| check(daemon, need))).await;
+        for ((need, version), outcome) in needs.into_iter().zip(outcomes) {
+            let due = Instant::now() + pause(&state, &need, outcome.is_ok());
+            let failure = outcome.err().map(|error| ErrorDetail::from(error.failure().clone()));
+            // Without metad, the check says nothing about the need.
+            if failure.as_ref().is_none_or(|failure| failure.error_code() != ErrorCode::NO_LEADER) {
+                results.insert(need.clone(), (HostCheck { need, version, failure }, due));
             }
-            let mut checks = Vec::from_iter(results.values().map(|(check, _)| check.clone()));
-            for check in &mut checks {
-                if let (Need::Repository(name), None) = (&check.need, &check.failure) {
-                    check.failure = missed_renewal(&records, name);
-                }
-            }
-            publish(daemon, checks).await;
         }
-        let _ = timeout(INTERVAL, changes.wait_for(|records| records.needs() != watched)).await;
+        let mut checks = Vec::from_iter(results.values().map(|(check, _)| check.clone()));
+        for check in &mut checks {
+            if check.need.kind() == NeedKind::Repository && check.failure.is_none() {
+                check.failure = missed_renewal(&state, &check.need.name).map(ErrorDetail::from);
+            }
+        }
+        publish(daemon, checks).await;
+        let _ = timeout(INTERVAL, changes.wait_for(|state| state.needs() != watched)).await;
     }
 }
 
 async fn publish(daemon: &Daemon, checks: Vec<HostCheck>) {
     let has_changed =
-        daemon.records().find::<DaemonStatus>(&daemon.node).is_some_and(|own| own.checks != checks);
+        daemon.state().find::<DaemonStatus>(&daemon.node).is_some_and(|own| own.checks != checks);
     if has_changed && let Err(error) = daemon.announce(|status| status.checks.clone_from(&checks)).await {
         tracing::warn!(%error, "cannot store the results of this node's checks");
     }
 }
 
 /// Returns the least time until the next check.
-fn pause(records: &Records, need: &Need, has_passed: bool) -> Duration {
-    let Need::Repository(name) = need else { return Duration::ZERO };
-    let is_s3 = records.find::<RepositoryConfig>(name).is_some_and(|config| config.url.starts_with("s3://"));
+fn pause(state: &BackupState, need: &Need, has_passed: bool) -> Duration {
+    if need.kind() != NeedKind::Repository {
+        return Duration::ZERO;
+    }
+    let is_s3 =
+        state.find::<RepositoryConfig>(&need.name).is_some_and(|config| config.url.starts_with("s3://"));
     match (is_s3, has_passed) {
         (true, true) => S3_INTERVAL,
         (false, false) => Duration::ZERO,
@@ -81,10 +83,10 @@ fn pause(records: &Records, need: &Need, has_passed: bool) -> Duration {
 }
 
 async fn check(daemon: &Daemon, need: &Need) -> Result<()> {
-    match need {
-        Need::Repository(name) => check_repository(daemon, name).await,
-        Need::Hook(name) => hooks::locate(&daemon.options, name).map(drop),
-        Need::Redis(host) => check_redis(daemon, host.clone()).await,
+    match need.kind() {
+        NeedKind::Repository => check_repository(daemon, &need.name).await,
+        NeedKind::Hook => hooks::locate(&daemon.options, &need.name).map(drop),
+        NeedKind::Redis => check_redis(daemon, need.name.clone()).await,
     }
 }
 
@@ -102,17 +104,17 @@ async fn check_repository(daemon: &Daemon, name: &str) -> Result<()> {
 }
 
 /// Reports a locked repository whose latest prune, which renews the locks, has failed or was cancelled.
-fn missed_renewal(records: &Records, name: &str) -> Option<Failure> {
-    records.find::<RepositoryConfig>(name)?.lock_ms?;
-    let status: RepositoryStatus = records.value(name).unwrap_or_default();
+fn missed_renewal(state: &BackupState, name: &str) -> Option<Failure> {
+    state.find::<RepositoryConfig>(name)?.lock_ms?;
+    let status: RepositoryStatus = state.value(name).unwrap_or_default();
     // The prune of one volume can be refused for reasons that do not concern the repository.
-    let prunes = Vec::from_iter(records.values::<Task>().filter(
+    let prunes = Vec::from_iter(state.tasks.values().filter(
         |task| matches!(&task.work, Work::Prune(work) if work.repository == name && work.volume.is_none()),
     ));
-    let latest = prunes.iter().rfind(|task| task.state.has_ended());
+    let latest = prunes.iter().rfind(|task| task.has_ended());
     let is_missed = match latest {
-        Some(task) => task.state != TaskState::Done,
-        // The records of ended tasks are removed after a while.
+        Some(task) => task.state() != JobState::Done,
+        // Later prunes of other repositories or of single volumes may have displaced the task.
         None => prunes.is_empty() && status.pruned_ms < status.upkeep_ms,
     };
     let mut failure = Failure::new(
@@ -127,7 +129,7 @@ fn missed_renewal(records: &Records, name: &str) -> Option<Failure> {
 }
 
 async fn check_redis(daemon: &Daemon, host: String) -> Result<()> {
-    let secret = records::get::<Secret>(&daemon.control, "").await?;
+    let secret = backup_rows::get::<ReadCacheSecret>(&daemon.control, "").await?;
     let password = secret.map(|secret| secret.value.redis_password).unwrap_or_default();
     let answer =
         tokio::task::spawn_blocking(move || redis_cache::ping(&host, &password, REDIS_TIMEOUT)).await;
@@ -139,13 +141,13 @@ async fn check_redis(daemon: &Daemon, host: String) -> Result<()> {
 
 /// Waits briefly until all nodes have checked a repository, and returns the warning about those that cannot use it.
 pub(crate) async fn wait_for_nodes(daemon: &Daemon, name: &str) -> Result<Option<Warning>> {
-    let need = Need::Repository(name.into());
+    let need = Need::repository(name);
     let version =
-        records::get::<RepositoryConfig>(&daemon.control, name).await?.map_or(0, |stored| stored.version);
+        backup_rows::get::<RepositoryConfig>(&daemon.control, name).await?.map_or(0, |stored| stored.version);
     let is_current = |check: &HostCheck| check.need == need && check.version >= version;
-    let is_complete = |records: &Arc<Records>| {
-        records.values::<DaemonStatus>().all(|node| node.stopped || node.checks.iter().any(is_current))
+    let is_complete = |state: &Arc<BackupState>| {
+        state.values::<DaemonStatus>().all(|node| node.stopped || node.checks.iter().any(is_current))
     };
-    let _ = timeout(RESULTS_TIMEOUT, daemon.records.subscribe().wait_for(is_complete)).await;
-    Ok(daemon.records().lack_of(&need))
+    let _ = timeout(RESULTS_TIMEOUT, daemon.state.subscribe().wait_for(is_complete)).await;
+    Ok(daemon.state().lack_of(&need))
 }

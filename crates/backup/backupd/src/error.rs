@@ -12,7 +12,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub(crate) enum Kind {
     Permanent,
     Temporary,
-    /// A record did not have the expected version. This is temporary too.
+    /// A row did not have the expected version. This is temporary too.
     Conflict,
     /// Another daemon has taken the task over.
     Lost,
@@ -98,7 +98,7 @@ impl Error {
         matches!(self.kind, Kind::Temporary | Kind::Conflict | Kind::Outage)
     }
 
-    /// Returns whether a commit was refused because a record had changed.
+    /// Returns whether a commit was refused because a row had changed.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         self.kind == Kind::Conflict
@@ -180,7 +180,7 @@ fn kind_of_io(reason: &str) -> Kind {
 
 impl From<ControlError> for Error {
     fn from(error: ControlError) -> Error {
-        let kind = if client::records::is_conflict(&error) { Kind::Conflict } else { Kind::Permanent };
+        let kind = if client::backup_rows::is_conflict(&error) { Kind::Conflict } else { Kind::Permanent };
         match error {
             ControlError::Refused(detail) => Error { kind, failure: Box::new(Failure::from(*detail)) },
             other => Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl status").outage(),

@@ -3,12 +3,13 @@
 //! A repository files backups by name, but a volume can be renamed, and its name can pass to another. Each backup
 //! therefore carries the ID of a [`Lineage`]. At most one volume of all clusters adds backups to a lineage.
 
+use crate::format::lineage_id;
 use crate::repositories::Repo;
 use crate::{Daemon, Job, Result, volumes};
-use client::records::{self, Commit};
+use client::backup_rows::{self, Commit};
 use repository::cluster::lineage;
 use repository::{DamagedBackup, Manifest};
-use schema::backups::Lineage;
+use schema::rows::Lineage;
 
 /// Orders the backups of one lineage from old to new.
 pub fn order(backup: &Manifest) -> (bool, u64, u64) {
@@ -27,8 +28,8 @@ pub struct History {
 impl History {
     /// Lists the backups of the volume with this ID and current name.
     pub async fn load(daemon: &Daemon, repo: &Repo, id: u64, name: &str) -> Result<History> {
-        let stored = records::get::<Lineage>(&daemon.control, &id.to_string()).await?;
-        let own = || Lineage { id: format!("{}/{id}", repo.cluster), ..Lineage::default() };
+        let stored = backup_rows::get::<Lineage>(&daemon.control, &id.to_string()).await?;
+        let own = || Lineage { id: lineage_id(&repo.cluster, id), ..Lineage::default() };
         let mut history = History {
             lineage: stored.map_or_else(own, |stored| stored.value),
             backups: Vec::new(),
@@ -57,7 +58,7 @@ impl History {
                 Lineage { names: [name.into()].into(), ..fork(job, &history.lineage, &id.to_string()) };
             history.backups.clear();
         }
-        records::update(&job.daemon.control, &id.to_string(), |old: &mut Lineage| {
+        backup_rows::update(&job.daemon.control, &id.to_string(), |old: &mut Lineage| {
             old.clone_from(&history.lineage)
         })
         .await?;
@@ -73,15 +74,17 @@ fn fork(job: &Job, old: &Lineage, volume: &str) -> Lineage {
 /// Makes the volume `id` the only one in this cluster that continues the lineage of `backup`.
 pub async fn inherit(job: &Job, id: u64, backup: &Manifest) -> Result<()> {
     let key = id.to_string();
-    let old =
-        records::get::<Lineage>(&job.daemon.control, &key).await?.map(|old| old.value).unwrap_or_default();
+    let old = backup_rows::get::<Lineage>(&job.daemon.control, &key)
+        .await?
+        .map(|old| old.value)
+        .unwrap_or_default();
     let mut new = Lineage { id: lineage(backup), ..old.clone() };
     new.names.insert(backup.volume.clone());
     if new == old {
         return Ok(());
     }
     let mut commit = Commit::new().put(&key, &new);
-    for rival in records::list::<Lineage>(&job.daemon.control).await? {
+    for rival in backup_rows::list::<Lineage>(&job.daemon.control).await? {
         if rival.value.id == new.id && rival.name != key {
             commit = commit.put(&rival.name, &fork(job, &new, &rival.name));
         }
@@ -91,7 +94,7 @@ pub async fn inherit(job: &Job, id: u64, backup: &Manifest) -> Result<()> {
 
 /// Adds to `commit` that the volume `id` leaves its lineage, because the original continues it.
 pub async fn leave(job: &Job, commit: Commit, id: u64) -> Result<Commit> {
-    let old = records::get::<Lineage>(&job.daemon.control, &id.to_string()).await?;
+    let old = backup_rows::get::<Lineage>(&job.daemon.control, &id.to_string()).await?;
     Ok(old.iter().fold(commit, |commit, old| commit.put(&old.name, &fork(job, &old.value, &old.name))))
 }
 

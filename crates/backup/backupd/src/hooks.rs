@@ -10,7 +10,7 @@ use crate::{Error, Options, Result};
 use errors::ErrorCode;
 use proto::text::format_duration;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
-use schema::backups::Hooks;
+use schema::rows::Hooks;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};

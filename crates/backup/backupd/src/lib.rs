@@ -1,14 +1,14 @@
 //! `blockd-backup`, the daemon that runs backups, restores, drills, standbys and lifecycle rules.
 //!
 //! One runs on each node, as a client of the local metad and of the local NBD socket. The daemons have no leader.
-//! They coordinate through metad's records, which `schema::backups` defines:
+//! They coordinate through rows in the metadata, which [`schema::backups::state`] lists:
 //!
-//! - Work is a *task* record. A daemon claims it by compare-and-swap and keeps rewriting it with its progress. If
-//!   the record stops changing, another daemon takes the task over. **Every task must therefore be safe to stop at
-//!   any `await`, and to run again from its start.**
+//! - Work is a *task* in the table of jobs. A daemon claims it by compare-and-swap and keeps rewriting its row with
+//!   the progress. If the row stops changing, another daemon takes the task over. **Every task must therefore be safe
+//!   to stop at any `await`, and to run again from its start.**
 //! - The metad leader submits the work that is due. Only the updates of standbys are found here, because that needs the
 //!   repository. Each is submitted with a compare-and-swap on its standby, so only one daemon succeeds.
-//! - A daemon that has lost a task may not know it yet. It can no longer change records, because each of its commits
+//! - A daemon that has lost a task may not know it yet. It can no longer change rows, because each of its commits
 //!   expects the task's version, and it can no longer write to a volume, because its successor replaces the ticket
 //!   of the volume's hold.
 //!
@@ -18,6 +18,7 @@
 //! | `runner`, [`job`] | claiming tasks, and the handle through which a task reports and commits |
 //! | `tasks` | the code of each kind of task |
 //! | [`repositories`], [`volumes`], [`transfer`] | repositories, volumes, and copying between them |
+//! | [`mod@format`] | the names and the JSON that the daemon stores in a repository |
 //! | `checks` | checking that this node has what every node needs |
 //! | `space` | reserving the space of a restore, and keeping its data thin |
 //! | `history` | the backups that belong to one volume, under all its names |
@@ -31,6 +32,7 @@ mod checks;
 mod connection;
 pub mod error;
 mod export;
+pub mod format;
 mod history;
 mod hooks;
 pub mod job;

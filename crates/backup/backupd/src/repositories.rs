@@ -2,18 +2,22 @@
 
 use crate::{Daemon, Error, Result};
 use api::v1;
+use client::backup_rows::{self, Commit};
 use client::control::Rpc;
-use client::records::{self, Commit};
 use errors::ErrorCode;
+use prost::Message;
 use repository::{Key, Location, Repository};
-use schema::backups::{
-    Catalog, CatalogEntry, Record, RepositoryConfig, RepositorySecret, RepositoryStatus, volume_record_name,
+use schema::backups::state::BackupState;
+use schema::backups::volume_record_name;
+use schema::rows::{
+    Catalog, CatalogEntry, MetadataKey, RepositoryConfig, RepositorySecret, RepositoryStatus,
 };
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// The most backups in one catalog record, which keeps it below metad's limit.
+/// The most backups in one catalog row, which keeps it below metad's limit.
 const CATALOG_MAX: usize = 400;
 /// The most bytes that those backups may take. With long names of volumes and claims, fewer of them fit.
 const CATALOG_BYTES_MAX: usize = 250 << 10;
@@ -34,7 +38,7 @@ pub struct Repo {
     /// This cluster's name.
     pub cluster_name: String,
     repository: Repository,
-    records: watch::Receiver<Arc<schema::backups::Records>>,
+    state: watch::Receiver<Arc<BackupState>>,
 }
 
 impl std::ops::Deref for Repo {
@@ -47,8 +51,8 @@ impl std::ops::Deref for Repo {
 
 /// Returns the settings, the location and the key of the repository `name`.
 pub(crate) async fn access(daemon: &Daemon, name: &str) -> Result<(RepositoryConfig, Location, Key)> {
-    let config = records::get::<RepositoryConfig>(&daemon.control, name).await?;
-    let secret = records::get::<RepositorySecret>(&daemon.control, name).await?;
+    let config = backup_rows::get::<RepositoryConfig>(&daemon.control, name).await?;
+    let secret = backup_rows::get::<RepositorySecret>(&daemon.control, name).await?;
     let Some((config, secret)) = config.zip(secret) else {
         let error = Error::new(ErrorCode::UNKNOWN_REPOSITORY, format!("repository {name} does not exist"));
         return Err(error.fix("blockctl repository list"));
@@ -91,23 +95,16 @@ pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
     let repository = reach(daemon, location, key).await?.with_time(daemon.now_ms()).with_tables(tables);
     check_identity(name, &config, &repository)?;
     let (cluster, cluster_name) = identify_cluster(daemon).await?;
-    Ok(Repo {
-        name: name.into(),
-        config,
-        cluster,
-        cluster_name,
-        repository,
-        records: daemon.records.subscribe(),
-    })
+    Ok(Repo { name: name.into(), config, cluster, cluster_name, repository, state: daemon.state.subscribe() })
 }
 
 /// Returns the key for backups of the metadata, and creates it first if necessary.
 pub(crate) async fn metadata_key(daemon: &Daemon) -> Result<Key> {
     loop {
-        if let Some(stored) = records::get::<schema::backups::MetadataKey>(&daemon.control, "").await? {
+        if let Some(stored) = backup_rows::get::<MetadataKey>(&daemon.control, "").await? {
             return Ok(Key::new(&stored.value.key)?);
         }
-        let new = schema::backups::MetadataKey { key: Key::generate().expose().into(), exported: false };
+        let new = MetadataKey { key: Key::generate().expose().into(), exported: false };
         Commit::new().replace("", 0, &new).try_send(&daemon.control).await?;
     }
 }
@@ -137,7 +134,7 @@ pub(crate) async fn update_config(
     old: &RepositoryConfig,
     change: impl FnOnce(&mut RepositoryConfig),
 ) -> Result<()> {
-    let stored = records::get::<RepositoryConfig>(&daemon.control, name).await?;
+    let stored = backup_rows::get::<RepositoryConfig>(&daemon.control, name).await?;
     if let Some(mut stored) = stored.filter(|stored| stored.value == *old) {
         change(&mut stored.value);
         Commit::new().replace(name, stored.version, &stored.value).try_send(&daemon.control).await?;
@@ -149,10 +146,10 @@ impl Repo {
     /// Returns the handle for one operation. It keeps to `bwlimit`, and to the task's share of the repository's limit.
     #[must_use]
     pub fn control(&self, bwlimit: Option<u64>) -> repository::Control {
-        let records = self.records.clone();
+        let state = self.state.clone();
         let name = self.name.clone();
         repository::Control::with_live_limit(move || {
-            let share = records.borrow().bandwidth_share(&name);
+            let share = state.borrow().bandwidth_share(&name);
             share.into_iter().chain(bwlimit.filter(|limit| *limit > 0)).min()
         })
     }
@@ -165,27 +162,28 @@ impl Repo {
     /// Fails if the repository or metad cannot be reached.
     pub async fn refresh_catalog(&self, daemon: &Daemon, volume: Option<&str>) -> Result<Vec<CatalogEntry>> {
         // The versions are read first, so that a listing never replaces a later one.
-        let prefix = Catalog::key(&volume_record_name(&self.name, volume.unwrap_or_default()));
-        let stored = records::read(&daemon.control, &prefix).await?;
+        let prefix = volume_record_name(&self.name, volume.unwrap_or_default());
+        let stored = backup_rows::list_prefixed::<Catalog>(&daemon.control, &prefix).await?;
+        let stored = BTreeMap::from_iter(stored.into_iter().map(|row| (row.name.clone(), row)));
         let (entries, unreadable) = repository::cluster::entries(self, volume).await?;
         let mut commits = Vec::new();
         for backups in entries.chunk_by(|a, b| a.volume == b.volume) {
             let volume = backups[0].volume.clone();
-            let largest =
-                backups.iter().map(|entry| serde_json::json!(entry).to_string().len()).fold(1, usize::max);
+            let largest = backups.iter().map(Message::encoded_len).fold(1, usize::max);
             let omitted = backups.len().saturating_sub(CATALOG_MAX.min(CATALOG_BYTES_MAX / largest));
             let name = volume_record_name(&self.name, &volume);
             let backups = backups[omitted..].to_vec();
             let catalog = Catalog { repository: self.name.clone(), volume, backups, omitted: omitted as u64 };
-            if stored.value::<Catalog>(&name).as_ref() != Some(&catalog) {
-                let version = stored.version::<Catalog>(&name);
+            let old = stored.get(&name);
+            if old.is_none_or(|old| old.value != catalog) {
+                let version = old.map_or(0, |old| old.version);
                 commits.push(Commit::new().replace(&name, version, &catalog));
             }
         }
-        for old in stored.all::<Catalog>() {
+        for old in stored.values() {
             let was_listed = volume.is_none_or(|volume| volume == old.value.volume);
             if was_listed && entries.iter().all(|entry| entry.volume != old.value.volume) {
-                commits.push(Commit::new().remove(&old));
+                commits.push(Commit::new().remove(old));
             }
         }
         for commit in commits {
@@ -199,13 +197,13 @@ impl Repo {
         Ok(entries)
     }
 
-    /// Changes the repository's status record.
+    /// Changes the repository's status row.
     pub(crate) async fn update_status(
         &self,
         daemon: &Daemon,
         change: impl Fn(&mut RepositoryStatus),
     ) -> Result<()> {
-        Ok(records::update(&daemon.control, &self.name, change).await.map(drop)?)
+        Ok(backup_rows::update(&daemon.control, &self.name, change).await.map(drop)?)
     }
 
     /// Records that the backups `damaged` are damaged, and that the backups `cleared` are intact or deleted.

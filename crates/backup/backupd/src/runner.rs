@@ -1,15 +1,18 @@
 //! Claims tasks, runs each on a thread of its own, and records how they end.
 //!
-//! All waits are measured on this host's monotonic clock, from when it first saw a version of a task's record. The
+//! All waits are measured on this host's monotonic clock, from when it first saw a version of a task's row. The
 //! clocks of the nodes therefore need not agree.
 
 use crate::error::Kind;
 use crate::{Daemon, Error, Job, Outcome, Result, tasks, volumes};
-use api::v1::{self, EventKind};
+use api::v1::{self, ErrorDetail, EventKind, JobState};
+use client::backup_rows::Commit;
 use client::control::Rpc;
-use client::records::Commit;
 use errors::ErrorCode;
-use schema::backups::{DaemonStatus, Need, Records, RepositoryConfig, Stored, Task, TaskId, TaskState, Work};
+use proto::JobId;
+use schema::backups::state::{BackupState, Task};
+use schema::rows::task_work::Work;
+use schema::rows::{Attempts, DaemonStatus, Need, RepositoryConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -17,9 +20,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-/// How often a running task's record is rewritten.
+/// How often a running task's row is rewritten.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// A running task whose record has not changed for this long is taken over.
+/// A running task whose row has not changed for this long is taken over.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(15);
 /// How often the tasks are examined while some have not ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,18 +45,15 @@ fn is_background(work: &Work) -> bool {
 
 /// Returns whether the task is so short that it need not wait for a free slot.
 fn is_short(task: &Task) -> bool {
-    task.cancel
-        || matches!(
-            task.work,
-            Work::Connect { .. } | Work::Scan { .. } | Work::Delete { .. } | Work::Metadata { .. }
-        )
+    task.cancel_requested
+        || matches!(task.work, Work::Connect(_) | Work::Scan(_) | Work::Delete(_) | Work::Metadata(_))
 }
 
 /// Returns after how many temporary failures in a row the work fails for good. The delay doubles after each, so a
 /// scheduled backup is tried for a quarter of an hour, and a command for half a minute. Outages do not count.
 fn failures_max(work: &Work) -> u32 {
     match work {
-        Work::Connect { .. } => 1,
+        Work::Connect(_) => 1,
         Work::Backup(work) if work.policy.is_some() => 10,
         _ => 5,
     }
@@ -61,26 +61,28 @@ fn failures_max(work: &Work) -> u32 {
 
 /// Returns whether the work waits for the end of an outage. The others only ask whether the repository answers now.
 fn outlasts_outages(work: &Work) -> bool {
-    !matches!(work, Work::Connect { .. } | Work::Scan { .. })
+    !matches!(work, Work::Connect(_) | Work::Scan(_))
 }
 
 fn has_attempts_left(task: &Task) -> bool {
-    task.claims.saturating_sub(task.outages) <= CLAIMS_MAX
+    task.attempts.claims.saturating_sub(task.attempts.outages) <= CLAIMS_MAX
 }
 
-/// Returns for how long the record of a task must have been unchanged before `node` may claim it.
+/// Returns for how long the row of a task must have been unchanged before `node` may claim it.
 fn claim_delay(task: &Task, node: &str) -> Duration {
-    match (task.state, task.node == node) {
+    match (task.state(), task.attempts.node == node) {
         // The caller does not run it, so this node's previous process has died.
-        (TaskState::Running, true) => Duration::ZERO,
-        (TaskState::Running, false) => TAKEOVER_AFTER,
-        _ if task.cancel || (task.failures == 0 && task.waits == 0) => Duration::ZERO,
+        (JobState::Running, true) => Duration::ZERO,
+        (JobState::Running, false) => TAKEOVER_AFTER,
+        _ if task.cancel_requested || (task.attempts.failures == 0 && task.attempts.waits == 0) => {
+            Duration::ZERO
+        }
         // The cause may be on the node that has failed, so the others go first.
         (_, has_failed_here) => {
-            let seconds: u64 = if task.waits > 0 {
-                task.waits.min(WAIT_SECONDS_MAX).into()
+            let seconds: u64 = if task.attempts.waits > 0 {
+                task.attempts.waits.min(WAIT_SECONDS_MAX).into()
             } else {
-                1 << task.failures.min(9)
+                1 << task.attempts.failures.min(9)
             };
             Duration::from_secs(seconds + 2 * u64::from(has_failed_here))
         }
@@ -101,17 +103,16 @@ fn locks(task: &Task) -> Vec<String> {
 ///
 /// Backups and drills change no volume of a user. While those of one repository wait for an outage, those of the other
 /// repositories may therefore overtake them.
-fn unblocked(mut tasks: Vec<Stored<Task>>) -> Vec<Stored<Task>> {
-    tasks.retain(|task| !task.value.state.has_ended());
-    let waiting = tasks.iter().filter(|task| task.value.waits > 0);
+fn unblocked(mut tasks: Vec<Task>) -> Vec<Task> {
+    tasks.retain(|task| !task.has_ended());
+    let waiting = tasks.iter().filter(|task| task.attempts.waits > 0);
     let absent: BTreeSet<String> =
-        waiting.filter_map(|task| task.value.work.repository().map(String::from)).collect();
-    let working = tasks.iter().filter(|task| task.value.state == TaskState::Running && task.value.waits == 0);
-    let busy: BTreeSet<String> = working.flat_map(|task| locks(&task.value)).collect();
+        waiting.filter_map(|task| task.work.repository().map(String::from)).collect();
+    let working = tasks.iter().filter(|task| task.state() == JobState::Running && task.attempts.waits == 0);
+    let busy: BTreeSet<String> = working.flat_map(locks).collect();
     // For each lock, the absent repositories of its holders. `None` stands for a holder that cannot be overtaken.
     let mut taken = BTreeMap::<String, BTreeSet<Option<String>>>::new();
-    tasks.retain(|stored| {
-        let task = &stored.value;
+    tasks.retain(|task| {
         let own = task.work.repository().filter(|_| matches!(task.work, Work::Backup(_) | Work::Drill(_)));
         let mut is_free = true;
         for lock in locks(task) {
@@ -121,7 +122,7 @@ fn unblocked(mut tasks: Vec<Stored<Task>>) -> Vec<Stored<Task>> {
             is_free &= holders.iter().all(|holder| holder.as_deref().zip(own).is_some_and(|(a, b)| a != b));
             holders.insert(own.filter(|name| absent.contains(*name)).map(String::from));
         }
-        is_free || task.state == TaskState::Running
+        is_free || task.state() == JobState::Running
     });
     tasks
 }
@@ -134,9 +135,9 @@ struct Running {
 
 pub(crate) struct Runner {
     daemon: Arc<Daemon>,
-    running: BTreeMap<TaskId, Running>,
-    /// For each unblocked task, the latest version of its record, and since when it has been waiting with it.
-    seen: BTreeMap<TaskId, (u64, Instant)>,
+    running: BTreeMap<JobId, Running>,
+    /// For each unblocked task, the latest version of its row, and since when it has been waiting with it.
+    seen: BTreeMap<JobId, (u64, Instant)>,
 }
 
 impl Runner {
@@ -145,10 +146,10 @@ impl Runner {
     }
 
     pub async fn run(&mut self) {
-        let mut changes = self.daemon.records.subscribe();
+        let mut changes = self.daemon.state.subscribe();
         loop {
-            let records = changes.borrow_and_update().clone();
-            if let Err(error) = self.claim_tasks(&records).await {
+            let state = changes.borrow_and_update().clone();
+            if let Err(error) = self.claim_tasks(&state).await {
                 tracing::warn!(%error, "cannot claim a task");
             }
             let limit = if self.seen.is_empty() { Duration::from_secs(3600) } else { POLL_INTERVAL };
@@ -162,39 +163,37 @@ impl Runner {
         }
     }
 
-    async fn claim_tasks(&mut self, records: &Records) -> Result<()> {
+    async fn claim_tasks(&mut self, state: &BackupState) -> Result<()> {
         self.running.retain(|_, running| !running.thread.is_finished());
-        let mut tasks = unblocked(records.all());
+        let mut tasks = unblocked(state.pending_tasks().cloned().collect());
         let now = Instant::now();
-        let since = |task: &Stored<Task>| {
-            let seen = self.seen.get(&task.value.id).filter(|(version, _)| *version == task.version);
-            (task.value.id, seen.copied().unwrap_or((task.version, now)))
+        let since = |task: &Task| {
+            let seen = self.seen.get(&task.id).filter(|(version, _)| *version == task.version);
+            (task.id, seen.copied().unwrap_or((task.version, now)))
         };
         self.seen = tasks.iter().map(since).collect();
-        let running = tasks.iter().filter(|task| task.value.state == TaskState::Running);
-        let busy_nodes: BTreeSet<String> = running.map(|task| task.value.node.clone()).collect();
+        let running = tasks.iter().filter(|task| task.state() == JobState::Running);
+        let busy_nodes: BTreeSet<String> = running.map(|task| task.attempts.node.clone()).collect();
         // Waiting tasks go last and take turns, because the lowest version is that of the oldest attempt.
         tasks.sort_by_key(|task| {
-            ((task.value.waits > 0).then_some(task.version), is_background(&task.value.work))
+            ((task.attempts.waits > 0).then_some(task.version), is_background(&task.work))
         });
         let mut guests = None;
         for task in tasks {
-            let id = task.value.id;
-            let waited = now - self.seen[&task.value.id].1;
-            if !self.has_slot_for(records, &task.value)
-                || waited < claim_delay(&task.value, &self.daemon.node)
-            {
+            let id = task.id;
+            let waited = now - self.seen[&task.id].1;
+            if !self.has_slot_for(state, &task) || waited < claim_delay(&task, &self.daemon.node) {
                 continue;
             }
-            if self.must_defer(records, &task.value, waited) {
+            if self.must_defer(state, &task, waited) {
                 continue;
             }
-            if let Work::Backup(work) = &task.value.work
+            if let Work::Backup(work) = &task.work
                 && work.hooks.is_some()
-                && task.value.state == TaskState::Queued
+                && task.state() == JobState::Queued
             {
                 if guests.is_none() {
-                    guests = Some(self.guest_nodes(records).await?);
+                    guests = Some(self.guest_nodes(state).await?);
                 }
                 let node = work.volumes.iter().find_map(|volume| guests.as_ref()?.get(volume));
                 // A daemon with running tasks is alive, or else they would be taken over.
@@ -202,19 +201,19 @@ impl Runner {
                     if busy_nodes.contains(node) {
                         self.seen.insert(id, (task.version, now));
                         continue;
-                    } else if waited < claim_delay(&task.value, "") + TAKEOVER_AFTER {
+                    } else if waited < claim_delay(&task, "") + TAKEOVER_AFTER {
                         continue;
                     }
                 }
             }
             // A node whose blockd is down leaves the work to the others.
-            if !is_short(&task.value) && UnixStream::connect(&self.daemon.nbd_socket).is_err() {
+            if !is_short(&task) && UnixStream::connect(&self.daemon.nbd_socket).is_err() {
                 continue;
             }
             match self.claim(task).await {
                 // One task that metad refuses must not keep the others from running.
                 Err(error) if !error.is_temporary() => {
-                    tracing::warn!(task = %id.job(), %error, "cannot claim a task")
+                    tracing::warn!(task = %id, %error, "cannot claim a task")
                 }
                 result => result?,
             }
@@ -223,20 +222,25 @@ impl Runner {
     }
 
     /// Returns whether the state of the task's repository keeps this node from claiming the task now.
-    fn must_defer(&self, records: &Records, task: &Task, waited: Duration) -> bool {
-        let Some(repository) = records.repository_of(&task.work) else { return false };
-        let lacking = records.lacking(&Need::Repository(repository.into()));
+    fn must_defer(&self, state: &BackupState, task: &Task, waited: Duration) -> bool {
+        let Some(repository) = state.repository_of(&task.work) else { return false };
+        let lacking = state.lacking(&Need::repository(repository));
         let others_go_first = lacking.iter().any(|(node, _)| *node == self.daemon.node)
             && waited < claim_delay(task, &self.daemon.node) + HEAD_START;
-        task.state == TaskState::Queued && !task.cancel && (others_go_first || records.must_yield(&task.work))
+        task.state() == JobState::Queued
+            && !task.cancel_requested
+            && (others_go_first || state.must_yield(&task.work))
     }
 
     /// An attempt of a waiting task takes no slot until it makes progress, so an outage does not delay other work.
     /// Instead, this node makes only one such attempt at a time for each repository.
-    fn has_slot_for(&self, records: &Records, task: &Task) -> bool {
-        let waiting = |id: &TaskId| records.find::<Task>(&id.record_name()).filter(|task| task.waits > 0);
-        let is_rival = |other: &Task| records.repository_of(&other.work) == records.repository_of(&task.work);
-        if task.waits > 0 && !task.cancel && self.running.keys().filter_map(waiting).any(is_rival) {
+    fn has_slot_for(&self, state: &BackupState, task: &Task) -> bool {
+        let waiting = |id: &JobId| state.tasks.get(id).filter(|task| task.attempts.waits > 0);
+        let is_rival = |other: &Task| state.repository_of(&other.work) == state.repository_of(&task.work);
+        if task.attempts.waits > 0
+            && !task.cancel_requested
+            && self.running.keys().filter_map(waiting).any(is_rival)
+        {
             return false;
         }
         let limit =
@@ -250,31 +254,31 @@ impl Runner {
     }
 
     /// Returns the node on which each volume is attached, where that node is up and has a backup daemon.
-    async fn guest_nodes(&self, records: &Records) -> Result<BTreeMap<String, String>> {
+    async fn guest_nodes(&self, state: &BackupState) -> Result<BTreeMap<String, String>> {
         let mut nodes = self.daemon.control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
-        nodes.retain(|node| node.up && records.value::<DaemonStatus>(&node.name).is_some_and(|d| !d.stopped));
+        nodes.retain(|node| node.up && state.value::<DaemonStatus>(&node.name).is_some_and(|d| !d.stopped));
         let place = |volume: v1::VolumeSummary| {
             Some((volume.name, nodes.iter().find(|node| node.id == volume.attached_node)?.name.clone()))
         };
         Ok(volumes::list(&self.daemon).await?.into_iter().filter_map(place).collect())
     }
 
-    async fn claim(&mut self, stored: Stored<Task>) -> Result<()> {
-        let Stored { name, value: mut task, version } = stored;
-        task.failures += u32::from(task.state == TaskState::Running);
-        task.state = TaskState::Running;
-        task.node = self.daemon.node.clone();
-        task.claims += 1;
-        if task.started_ms == 0 {
-            task.started_ms = self.daemon.now_ms();
+    async fn claim(&mut self, mut task: Task) -> Result<()> {
+        task.attempts.failures += u32::from(task.state() == JobState::Running);
+        task.set_state(JobState::Running);
+        task.attempts.node = self.daemon.node.clone();
+        task.attempts.claims += 1;
+        if task.attempts.started_ms == 0 {
+            task.attempts.started_ms = self.daemon.now_ms();
         }
-        let commit = Commit::new().replace(&name, version, &task);
+        let commit = Commit::new().task(&task);
         let Some(version) = commit.try_send(&self.daemon.control).await? else { return Ok(()) };
+        task.version = version;
         let id = task.id;
         let is_short = is_short(&task);
         let is_background = is_background(&task.work);
-        tracing::info!(task = %id.job(), kind = %task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
-        let job = Job::new(self.daemon.clone(), task, version);
+        tracing::info!(task = %id, kind = %task.work.kind(), target = task.work.target(), attempt = task.attempts.claims, "task started");
+        let job = Job::new(self.daemon.clone(), task);
         let runtime = tokio::runtime::Handle::current();
         let thread = std::thread::Builder::new().name(format!("task-{id}")).spawn(move || {
             if let Err(error) = runtime.block_on(attempt(&job)) {
@@ -289,7 +293,7 @@ impl Runner {
 
 /// Keeps the claim alive. Returns only if the task was taken over, or with `until_cancelled`, is to be cancelled.
 async fn renew(job: &Job, until_cancelled: bool) -> Result<()> {
-    while !(until_cancelled && job.task().cancel) {
+    while !(until_cancelled && job.task().cancel_requested) {
         sleep(RENEW_INTERVAL).await;
         match job.commit(Commit::new()).await {
             Err(error) if error.is_lost() => return Err(error),
@@ -301,26 +305,28 @@ async fn renew(job: &Job, until_cancelled: bool) -> Result<()> {
     Ok(())
 }
 
-/// Returns as soon as the records show that the attempt must end. A short task would be over before its next renewal.
+/// Returns as soon as the daemon's copy of the state shows that the attempt must end. A short task would be over
+/// before its next renewal.
 async fn interruption(job: &Job) -> Error {
     let task = job.task().clone();
-    let mut changes = job.daemon.records.subscribe();
-    let address = |records: &Records| {
-        let config = records.find::<RepositoryConfig>(records.repository_of(&task.work)?)?;
+    let mut changes = job.daemon.state.subscribe();
+    let address = |state: &BackupState| {
+        let config = state.find::<RepositoryConfig>(state.repository_of(&task.work)?)?;
         Some((config.url.clone(), config.endpoint.clone()))
     };
-    let first_address = address(&job.daemon.records());
+    let first_address = address(&job.daemon.state());
     loop {
-        let records = changes.borrow_and_update().clone();
-        if records
-            .find::<Task>(&task.id.record_name())
-            .is_some_and(|stored| stored.cancel && stored.created_ms == task.created_ms)
+        let state = changes.borrow_and_update().clone();
+        if state
+            .tasks
+            .get(&task.id)
+            .is_some_and(|stored| stored.cancel_requested && stored.created_ms == task.created_ms)
         {
             return Error::cancelled();
         }
         // This daemon may have missed the whole change while it was cut off from metad.
-        let is_moving = records.must_yield(&task.work) || address(&records) != first_address;
-        if is_moving && !matches!(task.work, Work::Connect { .. }) {
+        let is_moving = state.must_yield(&task.work) || address(&state) != first_address;
+        if is_moving && !matches!(task.work, Work::Connect(_)) {
             return Error::interrupted(Kind::Stopping, "the address of the repository is changing");
         }
         changes.changed().await.expect("the daemon outlives its jobs");
@@ -329,7 +335,8 @@ async fn interruption(job: &Job) -> Error {
 
 /// Runs one attempt of a task, and records its result.
 async fn attempt(job: &Job) -> Result<()> {
-    let Task { work, failures, claims, done_bytes, .. } = job.task().clone();
+    let Task { work, row } = job.task().clone();
+    let Attempts { failures, claims, done_bytes, .. } = row.attempts;
     if !has_attempts_left(&job.task()) || failures > 2 * failures_max(&work) {
         return give_up(job, &work, Some(Error::abandoned(claims - 1))).await;
     }
@@ -348,25 +355,25 @@ async fn attempt(job: &Job) -> Result<()> {
         Ok(None) => return give_up(job, &work, None).await,
         Err(error) => error,
     };
-    let has_progressed = job.task().done_bytes > done_bytes;
+    let has_progressed = job.task().attempts.done_bytes > done_bytes;
     let failures = if has_progressed { 1 } else { failures + 1 };
     if error.is_lost() {
         tracing::info!(task = %job.id(), "another daemon has taken the task over");
         Ok(())
     } else if error.is_stopping() {
-        job.write(Commit::new(), |task| task.state = TaskState::Queued).await
+        job.write(Commit::new(), |task| task.set_state(JobState::Queued)).await
     } else if error.is_cancelled() {
         give_up(job, &work, None).await
     } else if error.is_outage() && outlasts_outages(&work) {
         wait_out(job, &error).await
     } else if error.is_temporary() && failures < failures_max(&work) {
         tracing::warn!(task = %job.id(), %error, "task will be retried");
-        let failure = Some(error.failure().clone());
+        let failure = Some(ErrorDetail::from(error.failure().clone()));
         let requeue = |task: &mut Task| {
-            task.state = TaskState::Queued;
-            task.failures = failures;
+            task.set_state(JobState::Queued);
+            task.attempts.failures = failures;
             task.failure = failure.clone();
-            task.waits = 0;
+            task.attempts.waits = 0;
         };
         job.write(Commit::new(), requeue).await
     } else {
@@ -376,15 +383,15 @@ async fn attempt(job: &Job) -> Result<()> {
 
 /// Returns a task to the queue with its checkpoints. If metad is the one that is away, this waits for it.
 async fn wait_out(job: &Job, error: &Error) -> Result<()> {
-    if job.task().waits == 0 {
+    if job.task().attempts.waits == 0 {
         tracing::warn!(task = %job.id(), %error, "task waits for the end of an outage");
     }
     let requeue = |task: &mut Task| {
-        task.state = TaskState::Queued;
-        task.failure = Some(error.failure().clone());
-        task.failures = 0;
-        task.waits += 1;
-        task.outages += 1;
+        task.set_state(JobState::Queued);
+        task.failure = Some(ErrorDetail::from(error.failure().clone()));
+        task.attempts.failures = 0;
+        task.attempts.waits += 1;
+        task.attempts.outages += 1;
     };
     loop {
         match job.write(Commit::new(), requeue).await {
@@ -397,13 +404,12 @@ async fn wait_out(job: &Job, error: &Error) -> Result<()> {
 async fn finish(job: &Job, outcome: Outcome) -> Result<()> {
     let Outcome { message, result, commit } = outcome;
     let end = |task: &mut Task| {
-        task.state = TaskState::Done;
-        task.ended_ms = job.daemon.now_ms();
+        task.set_state(JobState::Done);
         task.failure = None;
         task.message = message.clone();
-        task.result = result.clone();
-        task.done_bytes = task.total_bytes;
-        task.checkpoint.clear();
+        task.result = Some(result.clone());
+        task.attempts.done_bytes = task.attempts.total_bytes;
+        task.checkpoint = None;
     };
     job.write(commit, end).await?;
     tracing::info!(task = %job.id(), result = message, "task done");
@@ -419,9 +425,9 @@ async fn postpone(job: &Job, error: &Error) -> Result<()> {
         () = sleep(FROZEN_PAUSE) => {}
     }
     let requeue = |task: &mut Task| {
-        task.state = TaskState::Queued;
-        task.claims = 1;
-        task.failure = Some(error.failure().clone());
+        task.set_state(JobState::Queued);
+        task.attempts.claims = 1;
+        task.failure = Some(ErrorDetail::from(error.failure().clone()));
     };
     job.write(Commit::new(), requeue).await
 }
@@ -450,11 +456,10 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
                 .warning(EventKind::TaskFailed, &format!("Job {} could not clean up: {error}", job.id()))
         }
     };
-    let state = if failure.is_some() { TaskState::Failed } else { TaskState::Cancelled };
+    let state = if failure.is_some() { JobState::Failed } else { JobState::Cancelled };
     let end = |task: &mut Task| {
-        task.state = state;
-        task.ended_ms = job.daemon.now_ms();
-        task.failure = failure.clone();
+        task.set_state(state);
+        task.failure = failure.clone().map(ErrorDetail::from);
     };
     job.write(commit, end).await?;
     match failure {
@@ -467,75 +472,72 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use schema::backups::BackupWork;
+    use schema::rows::BackupWork;
 
-    fn backup(id: u64, volumes: &[&str], state: TaskState) -> Stored<Task> {
+    fn backup(id: u64, volumes: &[&str], state: JobState) -> Task {
         let volumes = volumes.iter().map(ToString::to_string).collect();
-        let task = Task::new(TaskId(id), Work::Backup(BackupWork { volumes, ..Default::default() }), 0);
-        Stored { name: TaskId(id).record_name(), value: Task { state, ..task }, version: 1 }
+        let mut task = Task::new(JobId(id), Work::Backup(BackupWork { volumes, ..Default::default() }), 0);
+        task.set_state(state);
+        task
     }
 
     #[test]
     fn a_task_waits_for_all_earlier_tasks_on_its_volumes() {
         let tasks = vec![
-            backup(1, &["a"], TaskState::Failed),
-            backup(2, &["a"], TaskState::Running),
-            backup(3, &["a", "b"], TaskState::Queued),
-            backup(4, &["b"], TaskState::Queued),
-            backup(5, &["c"], TaskState::Queued),
+            backup(1, &["a"], JobState::Failed),
+            backup(2, &["a"], JobState::Running),
+            backup(3, &["a", "b"], JobState::Queued),
+            backup(4, &["b"], JobState::Queued),
+            backup(5, &["c"], JobState::Queued),
         ];
-        assert_eq!(Vec::from_iter(unblocked(tasks).iter().map(|task| task.value.id.0)), [2, 5]);
+        assert_eq!(Vec::from_iter(unblocked(tasks).iter().map(|task| task.id.0)), [2, 5]);
     }
 
     #[test]
     fn a_rename_lets_no_backup_overtake() {
         let tasks = [(1, "old"), (2, "new")].map(|(id, name)| {
-            let mut task = backup(id, &[name], TaskState::Queued);
-            task.value.volume_ids.insert(name.into(), 7);
+            let mut task = backup(id, &[name], JobState::Queued);
+            task.volume_ids.insert(name.into(), 7);
             task
         });
-        assert_eq!(Vec::from_iter(unblocked(tasks.to_vec()).iter().map(|task| task.value.id.0)), [1]);
+        assert_eq!(Vec::from_iter(unblocked(tasks.to_vec()).iter().map(|task| task.id.0)), [1]);
     }
 
     #[test]
     fn a_node_resumes_its_own_task_at_once_but_retries_it_last() {
-        let running = Task { node: "n1".into(), ..backup(1, &["a"], TaskState::Running).value };
-        assert_eq!(
-            [claim_delay(&running, "n1"), claim_delay(&running, "n2")],
-            [Duration::ZERO, TAKEOVER_AFTER]
-        );
-        let failed = Task { state: TaskState::Queued, failures: 1, ..running };
-        assert!(claim_delay(&failed, "n1") > claim_delay(&failed, "n2"));
+        let mut task = backup(1, &["a"], JobState::Running);
+        task.attempts.node = "n1".into();
+        assert_eq!([claim_delay(&task, "n1"), claim_delay(&task, "n2")], [Duration::ZERO, TAKEOVER_AFTER]);
+        task.set_state(JobState::Queued);
+        task.attempts.failures = 1;
+        assert!(claim_delay(&task, "n1") > claim_delay(&task, "n2"));
     }
 
     #[test]
     fn only_the_backups_to_other_repositories_overtake_a_waiting_one() {
-        let ids = |tasks: &[Stored<Task>]| {
-            Vec::from_iter(unblocked(tasks.to_vec()).iter().map(|task| task.value.id.0))
-        };
-        let mut tasks = [1, 2, 3].map(|id| backup(id, &["a"], TaskState::Queued));
-        tasks[2].value.work = Work::Backup(BackupWork {
+        let ids = |tasks: &[Task]| Vec::from_iter(unblocked(tasks.to_vec()).iter().map(|task| task.id.0));
+        let mut tasks = [1, 2, 3].map(|id| backup(id, &["a"], JobState::Queued));
+        tasks[2].work = Work::Backup(BackupWork {
             repository: "other".into(),
             volumes: vec!["a".into()],
             ..Default::default()
         });
         assert_eq!(ids(&tasks), [1]);
-        tasks[0].value.waits = 1;
+        tasks[0].attempts.waits = 1;
         assert_eq!(ids(&tasks), [1, 3]);
-        tasks[2].value.state = TaskState::Running;
+        tasks[2].set_state(JobState::Running);
         assert_eq!(ids(&tasks), [3]);
     }
 
     #[test]
     fn a_long_outage_uses_up_no_attempts_and_its_end_is_noticed_soon() {
-        let task = Task {
-            claims: 90_001,
-            waits: 90_000,
-            outages: 90_000,
-            ..backup(1, &["a"], TaskState::Queued).value
-        };
+        let mut task = backup(1, &["a"], JobState::Queued);
+        task.attempts.claims = 90_001;
+        task.attempts.waits = 90_000;
+        task.attempts.outages = 90_000;
         assert!(has_attempts_left(&task));
         assert_eq!(claim_delay(&task, "n1"), Duration::from_secs(30));
-        assert!(!has_attempts_left(&Task { outages: 0, ..task }));
+        task.attempts.outages = 0;
+        assert!(!has_attempts_left(&task));
     }
 }

@@ -2,10 +2,10 @@
 
 use crate::{Result, cache};
 use backon::{ExponentialBuilder, Retryable};
+use client::backup_rows::{self, Watch};
 use client::control::Control;
-use client::records::{self, Watch};
-use schema::backups::guard::PREFIX;
-use schema::backups::{DaemonStatus, Records};
+use schema::backups::state::BackupState;
+use schema::rows::DaemonStatus;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -53,7 +53,7 @@ pub struct Daemon {
     pub(crate) openings: Mutex<BTreeMap<String, Arc<Semaphore>>>,
     /// The tables of the packs of each repository, by its name.
     pub(crate) tables: Mutex<BTreeMap<String, repository::TableCache>>,
-    pub(crate) records: watch::Sender<Arc<Records>>,
+    pub(crate) state: watch::Sender<Arc<BackupState>>,
     pub(crate) stopping: watch::Sender<bool>,
     /// The cluster's clock, and when metad reported it.
     pub(crate) clock: watch::Sender<Option<(u64, Instant)>>,
@@ -66,26 +66,26 @@ impl Daemon {
         self.clock.borrow().map_or_else(platform::wall_ms, |(wall_ms, at)| wall_ms + millis(at.elapsed()))
     }
 
-    /// Returns the daemon's copy of the records below [`schema::backups::WATCHED`]. It may lag behind, so a commit
+    /// Returns the daemon's copy of the state that [`backup_rows::read`] returns. It may lag behind, so a commit
     /// that is based on it must expect the versions that it has seen.
     #[must_use]
-    pub fn records(&self) -> Arc<Records> {
-        self.records.borrow().clone()
+    pub fn state(&self) -> Arc<BackupState> {
+        self.state.borrow().clone()
     }
 
-    /// Asks metad whether anything [may expire](Records::may_expire) now.
+    /// Asks metad whether anything [may expire](BackupState::may_expire) now.
     pub(crate) async fn may_expire(&self) -> Result<bool> {
-        let mut watch = Watch::new(PREFIX);
-        Ok(watch.next(&self.control).await?.is_some_and(|records| records.may_expire(watch.wall_ms)))
+        let mut watch = Watch::new();
+        Ok(watch.next(&self.control).await?.is_some_and(|state| state.may_expire(watch.wall_ms)))
     }
 
     /// Returns whether a pin has been set more than `age_ms` ago, and may expire.
     pub(crate) fn has_expired(&self, pin: &repository::Pin, age_ms: u64) -> bool {
-        let records = self.records();
+        let state = self.state();
         // A pin that cannot be read has no time.
         pin.time != 0
-            && records.may_expire(self.now_ms())
-            && records.age_ms(pin.time.saturating_mul(1000), self.now_ms()) > age_ms
+            && state.may_expire(self.now_ms())
+            && state.age_ms(pin.time.saturating_mul(1000), self.now_ms()) > age_ms
     }
 
     /// Completes once the daemon has begun to shut down.
@@ -99,16 +99,18 @@ impl Daemon {
     ///
     /// Fails if metad is unreachable.
     pub async fn announce(&self, change: impl Fn(&mut DaemonStatus)) -> Result<()> {
-        Ok(records::update(&self.control, &self.node, change).await.map(drop)?)
+        Ok(backup_rows::update(&self.control, &self.node, change).await.map(drop)?)
     }
 
-    pub(crate) async fn follow_records(&self) {
-        let mut watch = Watch::new(schema::backups::WATCHED);
+    pub(crate) async fn follow_state(&self) {
+        let mut watch = Watch::new();
         let mut is_failing = false;
         loop {
             let result = watch.next(&self.control).await;
             match &result {
-                Err(error) if !is_failing => tracing::warn!(%error, "cannot read the records; retrying"),
+                Err(error) if !is_failing => {
+                    tracing::warn!(%error, "cannot read the state of the backups; retrying")
+                }
                 _ => {}
             }
             is_failing = result.is_err();
@@ -116,10 +118,10 @@ impl Daemon {
                 self.clock.send_replace(Some((watch.wall_ms, Instant::now())));
             }
             match result {
-                Ok(Some(records)) => {
-                    // Each response has all records, so a large cluster is asked less often.
-                    let pause = Duration::from_millis(20 + records.count() as u64);
-                    self.records.send_replace(Arc::new(records));
+                Ok(Some(state)) => {
+                    // Each response has all rows, so a large cluster is asked less often.
+                    let pause = Duration::from_millis(20 + watch.row_count as u64);
+                    self.state.send_replace(Arc::new(state));
                     sleep(pause.min(Duration::from_secs(2))).await;
                 }
                 Ok(None) => {}

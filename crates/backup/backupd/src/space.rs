@@ -1,6 +1,7 @@
 //! Reserves the space that writing a backup to a volume takes, and keeps the data thin.
 
 use crate::connection::Connection;
+use crate::format::ALLOCATED;
 use crate::{Daemon, Error, Result};
 use bytes::Bytes;
 use client::space;
@@ -9,13 +10,11 @@ use futures_util::future::try_join_all;
 use nbd::wire::allocation;
 use proto::limits::EXTENT;
 use repository::Manifest;
-use schema::tiers::Start;
+use schema::rows::Start;
 use std::io;
 use std::ops::Range;
 use tokio::sync::Mutex;
 
-/// The key in [`Manifest::properties`] of the bytes that one copy of the snapshot occupied.
-pub const ALLOCATED: &str = "allocated_bytes";
 /// The bytes whose block status is requested at once.
 pub const WINDOW: u64 = 1 << 30;
 /// The extents in a repository's chunk of the default size.
@@ -114,7 +113,7 @@ impl Reservation {
         start: u64,
     ) -> Result<Reservation> {
         let base = base.filter(|_| start == 0);
-        let is_blank = *contents == Start::Zeroes;
+        let is_blank = contents.is_zeroes;
         let present = match base.and_then(recorded) {
             Some(bytes) => bytes,
             None if is_blank && start == 0 => 0,

@@ -15,7 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// How long the daemon waits for its tasks to be handed back, and then for its last record to be written.
+/// How long the daemon waits for its tasks to be handed back, and then for its last announcement to be written.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often the daemon checks whether its node has been renamed.
 const RENAME_INTERVAL: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         openings: Default::default(),
         tables: Default::default(),
         clock: watch::Sender::default(),
-        records: watch::Sender::default(),
+        state: watch::Sender::default(),
         stopping: watch::Sender::new(false),
     });
     export::serve(daemon.clone(), listener)?;
@@ -106,7 +106,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
     let work = async {
         daemon.announce_start().await;
         tokio::join!(
-            daemon.follow_records(),
+            daemon.follow_state(),
             cache::run(&daemon),
             crate::checks::run(&daemon),
             runner.run(),

@@ -1,10 +1,11 @@
 //! Copies a snapshot into a repository, and a backup into a held volume.
 
 use crate::connection::Connection;
+use crate::format::{ALLOCATED, ARCHIVED, GROUP_MEMBERS, POSITION, VolumeSpec};
 use crate::history::History;
 use crate::repositories::Repo;
 use crate::space::{self, Reservation};
-use crate::volumes::{self, HeldVolume, VolumeSpec, wait_until_detached};
+use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
 use api::v1::{self, Purpose};
 use bytes::Bytes;
@@ -12,23 +13,17 @@ use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
 use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_ID, VOLUME_SPEC};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
-use schema::tiers::Start;
+use schema::rows::{Restored, Start};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The key in [`Manifest::properties`] of the volumes that were backed up as a group, with commas between them.
-pub const GROUP_MEMBERS: &str = "group_members";
-/// The key in [`Manifest::properties`] that is present if the backup replaces its snapshot. No retention deletes it.
-pub const ARCHIVED: &str = "archived";
-/// The key in [`Manifest::properties`] of the snapshot's branch and generation, which order the snapshots of a volume.
-const POSITION: &str = "position";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a restore flushes the volume and notes how far it has come.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
-/// The checkpoint of [`apply`]: what is being restored where, and the offset below which that is durable.
-pub(crate) const RESTORED: &str = "restored";
+/// Contents that may be anything, so that [`apply`] must overwrite all of them.
+pub const UNKNOWN_CONTENTS: Start = Start { is_zeroes: false, backup: None };
 
 /// Runs an operation on a repository, and reports the progress of its `control` as that of the task.
 pub async fn with_progress<T>(job: &Job, control: &Control, operation: impl Future<Output = T>) -> T {
@@ -153,7 +148,7 @@ pub async fn back_up(
         (CLUSTER_NAME.to_owned(), repo.cluster_name.clone()),
         (VOLUME_ID.to_owned(), id.to_string()),
         (VOLUME_SPEC.to_owned(), serde_json::json!(spec).to_string()),
-        (space::ALLOCATED.to_owned(), source.allocated_bytes(daemon, volume).await?.to_string()),
+        (ALLOCATED.to_owned(), source.allocated_bytes(daemon, volume).await?.to_string()),
     ]);
     properties.extend(spec.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned())));
     properties
@@ -264,7 +259,7 @@ impl SnapshotSource {
         Ok(SnapshotSource { data, changes })
     }
 
-    /// Returns the value for [`space::ALLOCATED`]. If few windows have changed, it examines only those, in both snapshots.
+    /// Returns the value for [`ALLOCATED`]. If few windows have changed, it examines only those, in both snapshots.
     async fn allocated_bytes(&self, daemon: &Daemon, volume: &str) -> Result<u64> {
         if let Some(Changes { base, backup, windows, .. }) = &self.changes
             && 2 * (windows.len() as u64) < self.data.size / space::WINDOW
@@ -333,7 +328,7 @@ impl Sink for VolumeSink {
 /// must be at least as large as the backup. Only the difference from its previous `contents` is written.
 ///
 /// A later attempt of the same task continues where this one stopped, if it passes the same arguments and the volume
-/// was not rolled back. After any other interruption, the volume's contents are [`Start::Unknown`].
+/// was not rolled back. After any other interruption, the volume has [`UNKNOWN_CONTENTS`].
 ///
 /// # Errors
 ///
@@ -349,27 +344,26 @@ pub async fn apply(
 ) -> Result<Applied> {
     let daemon = &*job.daemon;
     let branch = volumes::show(daemon, &volume.name).await?.branch;
-    let what = format!("{} over {contents:?} on branch {branch}", manifest.id);
-    let start = job
-        .recall::<(String, u64)>(RESTORED)
-        .filter(|(noted, _)| *noted == what)
-        .map_or(0, |(_, start)| start);
+    let transfer = format!("{} over {contents:?} on branch {branch}", manifest.id);
+    let earlier = job.checkpoint().restored.filter(|restored| restored.transfer == transfer);
+    let start = earlier.map_or(0, |restored| restored.offset);
+    let durable_below = |offset| Some(Restored { transfer: transfer.clone(), offset });
     job.step(format!("restoring {}", volume.name));
-    job.remember(RESTORED, (&what, start)).await?;
+    job.remember(|saved| saved.restored = durable_below(start)).await?;
     let connection = Connection::open(daemon, &volume.export(), allocation::NAME).await?;
     if connection.size < manifest.size {
         let message = format!("volume {} is smaller than backup {}", volume.name, manifest.id);
         return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).temporary());
     }
-    let base = match contents {
-        Start::Backup(id) => repo.usable_manifest(id).await?,
-        _ => None,
+    let base = match &contents.backup {
+        Some(id) => repo.usable_manifest(id).await?,
+        None => None,
     };
     let space =
         Reservation::new(daemon, &volume.name, &connection, manifest, contents, base.as_ref(), start).await?;
     let sink = VolumeSink { connection, space };
-    let base_id = if let Start::Backup(id) = contents { Some(id.to_owned()) } else { None };
-    let options = RestoreOptions { base: base_id, overwrite: *contents == Start::Unknown, start };
+    let options =
+        RestoreOptions { base: contents.backup.clone(), overwrite: *contents == UNKNOWN_CONTENTS, start };
     let control = repo.control(bwlimit);
     let checkpoints = async {
         loop {
@@ -379,7 +373,7 @@ pub async fn apply(
                 // A later flush would not cover the writes that this one has lost.
                 return repository::Error::Sink { reason: error.to_string() };
             }
-            job.note(RESTORED, (&what, done));
+            job.note(|saved| saved.restored = durable_below(done));
         }
     };
     let result = tokio::select! {
@@ -391,7 +385,7 @@ pub async fn apply(
         repo.note_damage(daemon, std::slice::from_ref(&manifest.id), &[]).await?;
     }
     result?;
-    job.note(RESTORED, (&what, manifest.size));
+    job.note(|saved| saved.restored = durable_below(manifest.size));
     let progress = control.progress();
     sink.space.release(daemon).await;
     let base = match &options.base {
@@ -399,7 +393,7 @@ pub async fn apply(
         None => None,
     };
     if let Some(offset) = compare(job, repo, manifest, base.as_ref(), sink.connection).await? {
-        job.note(RESTORED, (&what, 0));
+        job.note(|saved| saved.restored = durable_below(0));
         return Err(mismatch(&volume.name, manifest, offset));
     }
     wait_until_detached(daemon, &volume.name).await?;

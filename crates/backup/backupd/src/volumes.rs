@@ -1,13 +1,13 @@
 //! The requests about volumes and snapshots that tasks share.
 
+use crate::format::VolumeSpec;
 use crate::{Daemon, Error, Job, Result};
 use api::dry_run;
 use api::v1::{self, Marks};
+use client::backup_rows::Commit;
+pub use client::backup_rows::holder_request_id;
 use client::control::{ControlError, Rpc, request_id};
-use client::records::Commit;
-pub use client::records::holder_request_id;
 use errors::{ErrorCode, Failure, exit};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,6 @@ use std::time::{Duration, Instant};
 const SLOW_TIMEOUT: Duration = Duration::from_secs(60);
 const READER_TIMEOUT: Duration = Duration::from_secs(5);
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The checkpoint with the ID of the volume that a task has created.
-const CREATED: &str = "created_volume";
 
 /// Returns all volumes, without those in the trash.
 ///
@@ -148,26 +146,6 @@ pub async fn try_delete_snapshot(daemon: &Daemon, snapshot: &v1::Snapshot) -> Re
     }
 }
 
-/// The settings of a volume that a backup records, so that a restore can create one like it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct VolumeSpec {
-    /// The size of its chunks in bytes, or 0 for the default.
-    pub chunk_bytes: u64,
-    /// Its minimum number of in-sync replicas, or 0 for the default.
-    pub min_in_sync: u32,
-    /// Whether every write is flushed.
-    pub write_through: bool,
-    /// Whether writes fail while it is degraded.
-    pub fail_when_degraded: bool,
-    /// Whether it is encrypted.
-    pub encrypted: bool,
-    /// Its class, and the properties that were set on the volume itself.
-    pub properties: BTreeMap<String, String>,
-    /// Its labels.
-    pub labels: BTreeMap<String, String>,
-}
-
 /// Describes an existing volume.
 pub async fn describe(daemon: &Daemon, name: &str) -> Result<VolumeSpec> {
     let volume = show(daemon, name).await?;
@@ -250,7 +228,7 @@ pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
     let name = new.name;
     let conflict =
         |message: String| Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).with_exit(exit::CONFLICT);
-    let id = match (created_volume(job, name).await?, job.recall::<u64>(CREATED)) {
+    let id = match (created_volume(job, name).await?, job.checkpoint().created_id) {
         (Some(volume), _) => volume.id,
         (None, None) => create(job, new).await?,
         (None, Some(_)) => {
@@ -258,7 +236,7 @@ pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
             return Err(conflict(message).fix("run the command again"));
         }
     };
-    job.note(CREATED, id);
+    job.note(|saved| saved.created_id = Some(id));
     let held = hold(job, Commit::new(), (id, name), new.kind, new.reason).await?;
     if find(daemon, name).await?.is_some_and(|volume| was_used(&volume)) {
         job.commit(Commit::new().release(id)).await?;
@@ -294,17 +272,17 @@ pub async fn configure(daemon: &Daemon, name: &str, config: v1::VolumeConfig) ->
 
 /// Lets a task that creates several volumes call [`create_held`] for `name`, once it is done with the previous one.
 pub async fn forget_other_created(job: &Job, name: &str) -> Result<()> {
-    if job.recall::<String>("created_name").as_deref() == Some(name) {
+    if job.checkpoint().created_name.as_deref() == Some(name) {
         return Ok(());
     }
-    job.note(CREATED, ());
-    job.remember("created_name", name).await
+    forget_created(job);
+    job.remember(|saved| saved.created_name = Some(name.into())).await
 }
 
 /// Returns the properties, as `KEY=VALUE`, that [`create_held`] has left out.
 #[must_use]
 pub fn omitted_properties(job: &Job) -> Vec<String> {
-    job.recall("omitted_properties").unwrap_or_default()
+    job.checkpoint().omitted_properties
 }
 
 /// Waits until all replicas of a volume exist, and a change of its size is complete.
@@ -362,7 +340,7 @@ pub async fn erase_created(job: &Job, name: &str) -> Result<bool> {
 
 /// Lets [`create_held`] create another volume, after the task has erased the first.
 pub fn forget_created(job: &Job) {
-    job.note(CREATED, ());
+    job.note(|saved| saved.created_id = None);
 }
 
 fn was_used(volume: &v1::VolumeSummary) -> bool {
@@ -373,7 +351,7 @@ fn was_used(volume: &v1::VolumeSummary) -> bool {
 pub async fn created_volume(job: &Job, name: &str) -> Result<Option<v1::VolumeSummary>> {
     let is_ours = |volume: &v1::VolumeSummary| {
         volume.creator() == Some(&job.tag())
-            || (volume.hold.is_some() && job.recall(CREATED) == Some(volume.id))
+            || (volume.hold.is_some() && job.checkpoint().created_id == Some(volume.id))
     };
     Ok(find(&job.daemon, name).await?.filter(is_ours))
 }
@@ -418,7 +396,7 @@ async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
             }
         }
     }
-    job.remember("omitted_properties", omitted).await?;
+    job.remember(|saved| saved.omitted_properties = omitted).await?;
     Ok(job.daemon.control.call(request(&accepted), Rpc::create_volume).await?.id)
 }
 

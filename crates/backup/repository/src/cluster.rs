@@ -5,8 +5,8 @@
 
 use crate::{Control, Depth, Error, Key, Location, Manifest, Repository, Result};
 use errors::{ErrorCode, Failure, exit};
-use schema::backups::{CatalogEntry, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
-use serde::{Deserialize, Serialize};
+use schema::backups::METADATA_PREFIX;
+use schema::rows::{CatalogEntry, Damaged, Lineage, RepositoryConfig, RepositorySecret, Verification};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The key in [`Manifest::properties`] of the cluster's name. [`Manifest::cluster`] is the cluster's ID.
@@ -19,7 +19,7 @@ pub const LINEAGE: &str = "lineage";
 pub const ENCRYPTED: &str = "encrypted";
 /// The key in [`Manifest::properties`] of the volume's settings and labels, in JSON.
 pub const VOLUME_SPEC: &str = "volume";
-/// The most damaged backups that a [`Verification`] lists. It must fit into a record.
+/// The most damaged backups that a [`Verification`] lists. It must fit into the row of a job.
 pub const DAMAGED_MAX: usize = 200;
 
 /// Returns the location and the key of a repository.
@@ -84,7 +84,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// Returns the [ID](schema::backups::Lineage::id) that the backups of one volume share, whatever its names were.
+/// Returns the [ID](Lineage::id) that the backups of one volume share, whatever its names were.
 #[must_use]
 pub fn lineage(manifest: &Manifest) -> String {
     let volume = manifest.properties.get(VOLUME_ID).unwrap_or(&manifest.volume);
@@ -115,7 +115,7 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         pinned,
         cluster_id: manifest.cluster.clone(),
         sequence: if manifest.is_historical() { 0 } else { manifest.sequence() },
-        lineage: schema::backups::Lineage::hash(&lineage(manifest)),
+        lineage: Lineage::hash(&lineage(manifest)),
         volume_id: manifest.properties.get(VOLUME_ID).and_then(|id| id.parse().ok()).unwrap_or(0),
     }
 }
@@ -177,40 +177,6 @@ pub async fn find(repository: &Repository, name: &str) -> Result<Manifest> {
     listing.backups.pop().ok_or_else(|| Error::NoSuchBackup { backup: name.into() })
 }
 
-/// The result of [`verify`].
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Verification {
-    /// The number of intact backups.
-    pub intact: usize,
-    /// The number of damaged backups.
-    pub damaged_count: usize,
-    /// The first [`DAMAGED_MAX`] of them.
-    pub damaged: Vec<Damaged>,
-    /// The problems of the repository itself.
-    pub problems: Vec<String>,
-    /// The bytes that were downloaded.
-    pub read_bytes: u64,
-}
-
-/// A backup that cannot be restored completely.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Damaged {
-    /// Its ID.
-    pub backup: String,
-    /// Its volume. Empty if the manifest is damaged.
-    pub volume: String,
-    /// The first damaged object that it needs, and how many more there are.
-    pub problem: String,
-}
-
-impl Verification {
-    /// Returns whether nothing is damaged.
-    #[must_use]
-    pub fn is_ok(&self) -> bool {
-        self.damaged_count == 0 && self.problems.is_empty()
-    }
-}
-
 /// Verifies all backups with this name, or all. Also returns the IDs of those that are intact.
 ///
 /// # Errors
@@ -249,8 +215,8 @@ pub async fn verify(
         }
     };
     let verification = Verification {
-        intact: report.intact.len(),
-        damaged_count: report.damaged.len(),
+        intact: report.intact.len() as u64,
+        damaged_count: report.damaged.len() as u64,
         damaged: report.damaged.iter().take(DAMAGED_MAX).map(describe).collect(),
         problems: report
             .config

@@ -8,6 +8,7 @@ use crate::watch;
 use client::control::RpcResult;
 use client::follow::Follower;
 use rustix::process::{getpgrp, getpid};
+use schema::rows::Verification;
 use std::io::IsTerminal;
 
 #[derive(clap::Subcommand, Debug)]
@@ -205,7 +206,7 @@ pub async fn run<R: Clone>(
 fn add_result(output: &mut Output, job: &v1::Job) {
     output.text += &text_if(!output.text.is_empty(), "\n");
     output.text += &if job.message.is_empty() { summary(job) } else { job.message.clone() };
-    let Value::Object(result) = job.result_json() else { return };
+    let Some(Value::Object(result)) = job.result.as_ref().map(json::of_any) else { return };
     for (key, value) in result {
         match (output.json.entry(key).or_insert(Value::Null), value) {
             (Value::Array(all), Value::Array(more)) => all.extend(more),
@@ -246,9 +247,7 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
 
 fn has_succeeded(job: &v1::Job) -> bool {
     // A verification is done even if it has found damage.
-    let is_damaged = job.kind() == v1::JobKind::Verify
-        && serde_json::from_str(&job.result)
-            .is_ok_and(|found: repository::cluster::Verification| !found.is_ok());
+    let is_damaged = job.result::<Verification>().is_some_and(|found| !found.is_ok());
     job.state() == v1::JobState::Done && !is_damaged
 }
 

@@ -5,6 +5,7 @@ use super::job::{self, Reminder, Waiting};
 use crate::prelude::*;
 use crate::progress::Progress;
 use client::follow::Follower;
+use schema::rows::{ProcedureResult, ProcedureStage};
 use std::io::Write;
 
 /// Outlasts the election that follows the reboot of the leader's host.
@@ -45,9 +46,9 @@ pub async fn follow(context: &Context, schema: &str, mut job: v1::Job, waiting: 
     let mut progress = Progress::new();
     let mut printed = 0;
     let text = loop {
-        let result = job.result_json();
-        let mut lines =
-            Vec::from_iter(result["report"].as_array().into_iter().flatten().filter_map(Value::as_str));
+        let result = job.result::<ProcedureResult>().unwrap_or_default();
+        let stage = result.stage();
+        let mut lines = result.report;
         // The last line of a success is the command's output.
         let verdict = if job.state() == v1::JobState::Done { lines.pop() } else { None };
         if prints_rounds && lines.len() > printed {
@@ -57,9 +58,9 @@ pub async fn follow(context: &Context, schema: &str, mut job: v1::Job, waiting: 
             printed = lines.len();
         }
         if job.has_ended() {
-            break verdict.map_or_else(|| job::summary(&job), String::from);
+            break verdict.unwrap_or_else(|| job::summary(&job));
         }
-        if job.kind() == v1::JobKind::Shutdown && result["stage"] == "away" {
+        if job.kind() == v1::JobKind::Shutdown && stage == ProcedureStage::Away {
             break format!("The hosts were ordered to power off. Job j{} ends when they are back", job.id);
         }
         progress.report(job.done, job.total, || job::summary(&job));

@@ -1,7 +1,7 @@
 //! `blockctl recovery`: the tools for lost metadata and lost replicas, which are kept apart from the daily commands.
 
 use super::cluster::{self, backup, orphans};
-use super::{job, volume};
+use super::volume;
 use crate::prelude::*;
 use crate::runtime::block_on;
 
@@ -16,7 +16,6 @@ pub enum Command {
     #[command(after_help = examples!("recovery review"))]
     Review,
     Resume(cluster::Resume),
-    DiscardRecord(DiscardRecord),
     AcceptLoss(volume::AcceptLoss),
     AcceptStale(volume::stale::AcceptStale),
     Salvage(volume::salvage::Salvage),
@@ -32,7 +31,6 @@ impl Command {
             Command::Discard(args) => block_on(args.run(context)),
             Command::Review => block_on(cluster::review(context)),
             Command::Resume(args) => block_on(args.run(context)),
-            Command::DiscardRecord(args) => block_on(args.run(context)),
             Command::AcceptLoss(args) => block_on(args.run(context)),
             Command::AcceptStale(args) => block_on(args.run(context)),
             Command::Salvage(args) => args.run(context),
@@ -62,22 +60,5 @@ impl LoseDrive {
         let request = v1::LoseDriveRequest { drive: id, request_id: request_id() };
         change.send(request, Rpc::lose_drive).await?;
         Ok(change.done("drive.lost/1", format!("Marked drive {drive} as lost")))
-    }
-}
-
-/// Delete a record that metad cannot read. `status` names it, and backups are paused meanwhile.
-#[derive(clap::Args, Debug)]
-#[command(after_help = examples!("recovery discard-record backup/policy/vms"))]
-pub struct DiscardRecord {
-    /// Key of the record.
-    key: String,
-}
-
-impl DiscardRecord {
-    pub async fn run(self, context: &Context) -> Result<Output> {
-        let key = self.key;
-        let change = context.destructive_change(&format!("discard the record {key}"), &key)?;
-        let request = v1::NameRequest { name: key, request_id: request_id() };
-        job::run(&change, "backup.discard-record/1", request, Rpc::discard_record).await
     }
 }

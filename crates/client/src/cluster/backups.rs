@@ -3,16 +3,7 @@
 use super::{Cluster, Error, JobId, Result, Volume};
 use crate::control::{Rpc, request_id};
 use crate::v1;
-use schema::backups::{CatalogEntry, DrillResult};
-use serde::de::DeserializeOwned;
-
-/// Returns the part of a job's result at this JSON pointer.
-fn result_of<T: DeserializeOwned>(job: &v1::Job, pointer: &str) -> Result<T> {
-    job.result_json()
-        .pointer(pointer)
-        .and_then(|value| T::deserialize(value).ok())
-        .ok_or(Error::UnreadableResult(JobId(job.id)))
-}
+use schema::rows::{BackupResult, DrillResult};
 
 impl Cluster {
     /// Returns the settings of the backup repositories by name, without their keys and credentials.
@@ -45,7 +36,8 @@ impl Cluster {
             ..Default::default()
         };
         let job = self.finish(self.control.call(request, Rpc::start_backup).await?).await?;
-        Ok(result_of::<CatalogEntry>(&job, "/backups/0")?.to_api(&[]))
+        let backup = job.result::<BackupResult>().and_then(|result| result.backups.into_iter().next());
+        Ok(backup.ok_or(Error::UnreadableResult(JobId(job.id)))?.to_api(&[]))
     }
 
     /// Lists the newest 400 backups of a volume, oldest first. The volume need not exist any more.
@@ -105,7 +97,7 @@ impl Cluster {
             ..Default::default()
         };
         let job = self.finish(self.control.call(request, Rpc::start_drill).await?).await?;
-        Ok(result_of::<DrillResult>(&job, "")?.to_api())
+        Ok(job.result::<DrillResult>().ok_or(Error::UnreadableResult(JobId(job.id)))?.to_api())
     }
 
     /// Deletes the backup with this ID. The repository's daily upkeep frees the space.

@@ -1,13 +1,18 @@
 //! The real leader and state machine, with nodes that are only a model. Commands commit at once, without Raft.
 
 use crate::session::Session;
+use cluster::stored::setting_set::Setting;
+use cluster::stored::{ClusterInit, LevelRaise, NodeAdd, SettingSet};
 use cluster::{
     AdminResponse, Command, Inputs, MetaState, Op, Request, Response, Service, ServiceEffect, ServiceEvent,
-    Setting, Token,
+    Token,
 };
 use proto::compat::FeatureLevel;
 use proto::control::{DriveStatus, MetaRequest, MetaResponse, SessionKind, VolumeRef, WatchUpdate};
-use proto::{BranchId, ClusterId, DriveId, LogIndex, MountId, NodeId, ProcessNumber, RequestId, Span, Time};
+use proto::{
+    BranchId, ClusterId, DriveId, LogIndex, MountId, NodeId, ProcessNumber, PublicKeyId, RequestId, Span,
+    Time,
+};
 use schema::calls::Method;
 use schema::{rpc, v1};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -46,18 +51,18 @@ impl Cluster {
     /// Creates a cluster without volumes.
     pub fn new(nodes: u32, capacity: u64) -> Cluster {
         let mut cluster = Cluster::default();
-        cluster.apply(Op::ClusterInit { cluster: ClusterId(1), name: "scale".into() });
-        cluster.apply(Op::LevelRaise { to: FeatureLevel::NEWEST });
+        cluster.apply(ClusterInit { cluster: ClusterId(1), name: "scale".into() });
+        cluster.apply(LevelRaise { to: FeatureLevel::NEWEST });
         for setting in [Setting::NodeDead(NODE_DEAD.as_millis()), Setting::DownOut(DOWN_OUT.as_millis())] {
-            cluster.apply(Op::SettingSet { setting });
+            cluster.apply(SettingSet { setting: Some(setting) });
         }
         cluster.send(ServiceEvent::BecameLeader);
         for node in (1..=nodes).map(NodeId) {
             let name = format!("node-{}", node.0);
             let address = format!("host-{}:7000", node.0);
-            let identity = node.0.into();
-            let op = Op::NodeAdd { name, zone: String::new(), address, identity };
-            cluster.admin(ServiceEvent::Submit { token: Token(0), id: None, dry_run: None, op });
+            let identity = PublicKeyId(node.0.into());
+            let op = NodeAdd { name, zone: String::new(), address, identity };
+            cluster.admin(ServiceEvent::Submit { token: Token(0), id: None, dry_run: None, op: op.into() });
             for drive in drives_of(node) {
                 let path = drive.to_string();
                 let mounts = vec![MountId(1)];
@@ -105,9 +110,14 @@ impl Cluster {
     }
 
     /// Applies a command without the leader.
-    pub fn apply(&mut self, op: Op) -> Response {
-        let response =
-            self.commit(&Command { at_ms: self.wall_ms(), uptime_ms: 0, request: None, caller: None, op });
+    pub fn apply(&mut self, op: impl Into<Op>) -> Response {
+        let response = self.commit(&Command {
+            at_ms: self.wall_ms(),
+            uptime_ms: 0,
+            request: None,
+            caller: None,
+            op: op.into(),
+        });
         let is_refused =
             matches!(response, Response::Admin(Err(_)) | Response::Node(MetaResponse::Refused(_)));
         assert!(!is_refused, "{response:?}");

@@ -5,15 +5,18 @@
 use crate::cluster::{Cluster, PROCESS, drives_of};
 use crate::session::{self, Session};
 use crate::{Results, cpu_seconds};
-use cluster::core::commands::command::Plan;
-use cluster::core::membership::rows::DownCause;
+use cluster::core::placement::plan::Plan;
 use cluster::core::placement::planner::placement::{Candidate, Placer};
-use cluster::core::placement::pools::PoolOp;
 use cluster::features::snapshots;
-use cluster::{Class, MetaState, Op, Response, Setting};
+use cluster::stored::setting_set::Setting;
+use cluster::stored::{
+    Attach, Class, Created, Detach, Drive, NodeDown, PolicyAttach, PoolAssign, SettingSet, VolumeCreate,
+};
+use cluster::{MetaState, Response};
 use proto::control::{MetaResponse, SessionKind, VolumeRef};
 use proto::limits::{CHUNK_SHIFT_DEFAULT, DOWN_OUT_DEFAULT};
 use proto::{BranchId, Geometry, NodeId, Span};
+use schema::rows::DownCause;
 use schema::{rpc, v1};
 
 const NODES: u32 = 100;
@@ -30,7 +33,7 @@ fn resident_mib() -> f64 {
 
 /// Creates the volumes without the leader. Their chunks are placed in one step, which is faster.
 fn create_volumes(cluster: &mut Cluster, volumes: u32) {
-    let candidate = |(drive, row): (&_, &cluster::Drive)| Candidate {
+    let candidate = |(drive, row): (&_, &Drive)| Candidate {
         drive: *drive,
         node: row.node,
         zone: String::new(),
@@ -47,23 +50,30 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
             plan.chunks.extend(run.iter().map(|_| group));
         }
         let name = format!("volume-{number}");
-        cluster.apply(Op::VolumeCreate { name, geometry: GEOMETRY, class: Class::of_copies(3), plan });
+        cluster.apply(VolumeCreate {
+            name,
+            geometry: GEOMETRY,
+            class: Class::of_copies(3),
+            plan,
+            ..Default::default()
+        });
         let branch = BranchId(cluster.state.header().last_branch);
         let row = &cluster.state.branches()[&branch];
         let epoch = row.epoch;
         let placement = row.placement;
         let volume = row.volume;
-        cluster.apply(Op::Created {
+        cluster.apply(Created {
             branch,
             epoch,
             placement,
-            chunks: 0..u32::MAX,
+            first_chunk: 0,
+            end_chunk: u32::MAX,
             failed: Vec::new(),
             replacements: Vec::new(),
         });
-        cluster.apply(Op::Detach { branch, epoch, clean: true });
+        cluster.apply(Detach { branch, epoch, clean: true });
         let policy = *snapshots::policies(&cluster.state).keys().next().expect("the caller created one");
-        cluster.apply(Op::PolicyAttach { policy, volume });
+        cluster.apply(PolicyAttach { policy, volume });
         attach(cluster, branch);
     }
 }
@@ -72,15 +82,8 @@ fn attach(cluster: &mut Cluster, branch: BranchId) {
     let node = NodeId(1 + u32::try_from(branch.0).expect("few branches") % NODES);
     let volume = VolumeRef::Branch(branch);
     let kind = SessionKind::Guest;
-    let op = Op::Attach {
-        volume,
-        node,
-        process: PROCESS,
-        kind,
-        force: false,
-        holder_unreachable: false,
-        after: None,
-    };
+    let op =
+        Attach { volume, node, process: PROCESS, kind, force: false, holder_unreachable: false, after: None };
     let Response::Node(MetaResponse::Attached(attached)) = cluster.apply(op) else { panic!("not attached") };
     Session::open(cluster, node, &attached);
 }
@@ -89,7 +92,7 @@ fn attach(cluster: &mut Cluster, branch: BranchId) {
 fn kill(cluster: &mut Cluster, nodes: std::ops::RangeInclusive<u32>) {
     for node in nodes.map(NodeId) {
         let expected_changes = cluster.state.nodes()[&node].changes;
-        cluster.apply(Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat });
+        cluster.apply(NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat.into() });
         cluster.dead_nodes.insert(node);
         cluster.dead_drives.extend(drives_of(node));
     }
@@ -122,7 +125,7 @@ fn background_percent(cluster: &mut Cluster) -> f64 {
 
 pub fn measure(volumes: u32) -> Results {
     let mut cluster = Cluster::new(NODES, DRIVE_BYTES);
-    cluster.apply(Op::SettingSet { setting: Setting::DownOut(DOWN_OUT_DEFAULT.as_millis()) });
+    cluster.apply(SettingSet { setting: Some(Setting::DownOut(DOWN_OUT_DEFAULT.as_millis())) });
     let policy = v1::CreatePolicyRequest {
         name: "daily".into(),
         schedules: vec!["0 3 * * *".into()],
@@ -134,7 +137,7 @@ pub fn measure(volumes: u32) -> Results {
     create_volumes(&mut cluster, volumes);
     let pool = "named".into();
     let drives = cluster.state.drives().keys().copied().collect();
-    cluster.apply(Op::Pools(PoolOp::Assign { pool, create: true, from: None, drives, keep_data: true }));
+    cluster.apply(PoolAssign { pool, create: true, from: None, drives, keep_data: true });
     cluster.start_leader();
     let memory = resident_mib() - memory_before;
 

@@ -2,17 +2,27 @@
 //!
 //! Hooks run inside `MetaState::apply`, in the order of the list of features, and must be deterministic.
 
-use crate::core::branches::rows::PolicyOrigin;
 use crate::registry::REGISTERED;
 use crate::state::MetaState;
+use crate::stored::RunOrigin;
 use proto::{BranchId, Generation, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
 
 /// Something that the current command has done. `at` is its timestamp in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Fact {
+pub(crate) enum Fact<'a> {
+    /// The state was loaded from its rows. A feature now derives its indexes, and changes no row.
+    Loaded,
+    /// A backup of the metadata is being restored, so the rows may be outdated.
+    MetadataRestored,
+    NodeRenamed {
+        from: &'a str,
+        to: &'a str,
+    },
     NodeRemoved(NodeId),
+    /// No earlier guest of the branch may resume, because the contents may change behind it.
+    GuestsInvalidated(BranchId),
     BranchRemoved(BranchId),
     /// A snapshot or a rewind point has been sealed.
     Sealed((BranchId, Generation)),
@@ -20,12 +30,12 @@ pub(crate) enum Fact {
     RunSealed {
         at: u64,
         volume: VolumeId,
-        origin: PolicyOrigin,
+        origin: RunOrigin,
     },
     /// The seal of a scheduled snapshot is being aborted.
     RunAborted {
         volume: VolumeId,
-        origin: PolicyOrigin,
+        origin: RunOrigin,
     },
     /// A client has closed one of the volume's snapshots.
     ReaderLeft {
@@ -47,6 +57,11 @@ pub(crate) trait Hooks: Sync {
         _volume: VolumeId,
         _labels: &BTreeMap<String, String>,
     ) -> Result<(), AdminRefusal> {
+        Ok(())
+    }
+
+    /// Checks that the feature's rows refer only to objects that exist. The error says what is wrong.
+    fn verify(&self, _state: &MetaState) -> Result<(), &'static str> {
         Ok(())
     }
 

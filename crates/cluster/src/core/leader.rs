@@ -7,7 +7,7 @@ use crate::core::calls::dry_run::DryRuns;
 use crate::core::calls::ids::{Caller, Proposal, ProposalKey, Token};
 use crate::core::calls::proposals::Waiter;
 use crate::core::calls::retries::Retries;
-use crate::core::calls::scope::Scope;
+use crate::core::calls::scope::redact_refusal;
 use crate::core::clock::leader::{Clocks, Uptime};
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::jobs::progress::Progress;
@@ -152,10 +152,9 @@ impl Core {
         for effect in &mut self.effects {
             if let ServiceEffect::RespondToAdmin { token, response } = effect
                 && let Some(caller) = self.callers.remove(token)
-                && let Some(scope) = Scope::of(&caller)
                 && let Some(Err(refusal)) = response
             {
-                scope.redact_refusal(refusal);
+                redact_refusal(caller.principal.project(), refusal);
             }
         }
     }
@@ -244,8 +243,8 @@ impl Core {
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
     }
     /// Answers a call whose handler has returned `Reply::Later`. The message must be of that call's type.
-    pub(crate) fn respond(&mut self, token: Token, message: &impl prost::Message) {
-        self.respond_to_admin(token, Ok(AdminResponse::Encoded(message.encode_to_vec())));
+    pub(crate) fn respond(&mut self, token: Token, message: &impl prost::Name) {
+        self.respond_to_admin(token, Ok(AdminResponse::of(message)));
     }
     pub(crate) fn respond_not_leader(&mut self, token: Token) {
         self.dry_runs.end(token);

@@ -15,9 +15,14 @@ pub mod tables;
 
 use crate::registry::Registry;
 
-/// Registers the calls that belong to no feature.
+/// Registers the calls, commands and jobs that belong to no feature.
 pub(crate) fn register(registry: &mut Registry<()>) {
-    jobs::calls::register(registry);
-    membership::calls::register(registry);
-    recovery::calls::register(registry);
+    branches::register(registry);
+    clock::register(registry);
+    commands::register(registry);
+    jobs::register(registry);
+    membership::register(registry);
+    placement::register(registry);
+    recovery::register(registry);
+    sessions::register(registry);
 }

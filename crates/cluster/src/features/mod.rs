@@ -1,6 +1,7 @@
 //! The features that administrators use, with one folder each.
 
 pub mod access;
+pub mod alerts;
 pub mod backups;
 pub(crate) mod health;
 pub mod hosts;
@@ -16,6 +17,13 @@ use crate::registry::{Feature, Registered, Registry};
 
 macro_rules! features {
     ($($name:ident),+) => {
+        schema::tables! {
+            /// The replicated state of every feature. The tables within each are private to its folder.
+            pub(crate) struct Tables in "features" {
+                $(pub $name: $name::Tables,)+
+            }
+        }
+
         /// The volatile state of every feature.
         #[derive(Debug, Default)]
         pub(crate) struct Features {
@@ -41,4 +49,17 @@ macro_rules! features {
 }
 
 // Background work and hooks run in this order.
-features!(volumes, projects, snapshots, rewind, backups, tiers, publications, hosts, health, access, keys);
+features!(
+    volumes,
+    projects,
+    snapshots,
+    rewind,
+    backups,
+    tiers,
+    publications,
+    hosts,
+    health,
+    access,
+    keys,
+    alerts
+);

@@ -4,11 +4,12 @@
 //! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
 //! seals and finish jobs. Tests inject faults through the public fields.
 
+use crate::stored::{Branch, Class, ClusterInit, NodeAdd, Place, Tick};
 use crate::testing::requests::{create_request, setting_request};
 use crate::testing::{AdminResult, message_of};
 use crate::{
-    AdminRefusal, Caller, Class, Command, Inputs, MetaState, Op, Proposal, Request, Response, Service,
-    ServiceEffect, ServiceEvent, Token,
+    AdminRefusal, Caller, Command, Inputs, KeyChange, MetaState, Op, Outcome, Proposal, Request, Response,
+    Service, ServiceEffect, ServiceEvent, Token,
 };
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
@@ -19,7 +20,7 @@ use proto::control::{
 use proto::space::MeasureRequest;
 use proto::{
     BranchId, BranchViews, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, LogIndex, MemberState,
-    MountId, NodeId, ProcessNumber, ReplicaLocation, RequestId, RetentionList, Span, Time,
+    MountId, NodeId, ProcessNumber, PublicKeyId, ReplicaLocation, RequestId, RetentionList, Span, Time,
 };
 use schema::calls::Method;
 use schema::roles::{Principal, Rights, Role};
@@ -159,6 +160,8 @@ pub struct Fleet {
     pub longest_step: u64,
     /// The size in bytes of the largest command.
     pub largest_command: usize,
+    /// The rows that the latest command has written or removed.
+    pub last_changes: Vec<KeyChange>,
     /// The sender of administrative requests. Without one, they are not restricted.
     pub caller: Option<Caller>,
     /// The inputs for the next call, except for the random bytes.
@@ -190,7 +193,7 @@ impl Fleet {
             ..Fleet::default()
         };
         fleet.event(ServiceEvent::BecameLeader);
-        let init = Op::ClusterInit { cluster: ClusterId(7), name: "c".into() };
+        let init = ClusterInit { cluster: ClusterId(7), name: "c".into() };
         fleet.submit(init).expect("the cluster is initialized");
         for n in 1..=nodes {
             fleet.add(n);
@@ -240,11 +243,11 @@ impl Fleet {
 
     /// Adds node `n` with its drive, and starts it.
     pub fn add(&mut self, n: u32) {
-        let add = Op::NodeAdd {
+        let add = NodeAdd {
             name: format!("node-{n}"),
             zone: String::new(),
             address: format!("h{n}:1"),
-            identity: u128::from(n),
+            identity: PublicKeyId(n.into()),
         };
         self.submit(add).expect("a node joins");
         let node = NodeId(n);
@@ -362,11 +365,13 @@ impl Fleet {
             return ServiceEvent::ProposalFailed { proposal };
         }
         self.index += 1;
-        if command.op != Op::Tick {
+        if !command.op.is::<Tick>() {
             self.log.push(command.op.clone());
         }
         let index = LogIndex(self.index);
-        let (response, work) = proto::work::Work::measure(|| self.state.apply(index, command).response);
+        let (Outcome { response, changes }, work) =
+            proto::work::Work::measure(|| self.state.apply(index, command));
+        self.last_changes = changes;
         self.longest_step = self.longest_step.max(work.total());
         self.largest_command = self.largest_command.max(command.encode().len());
         assert!(
@@ -374,6 +379,13 @@ impl Fleet {
             "the leader must plan valid placements"
         );
         ServiceEvent::Applied { proposal, index, response }
+    }
+
+    /// Applies a command behind the leader's back.
+    pub fn apply(&mut self, op: impl Into<Op>) {
+        let at_ms = self.wall_ms();
+        let uptime_ms = self.state.uptime_ms();
+        self.commit(Proposal(0), &Command { at_ms, uptime_ms, request: None, caller: None, op: op.into() });
     }
 
     /// Commits the proposals that have waited so far.
@@ -441,10 +453,10 @@ impl Fleet {
 
     /// Submits a command that metad would build itself, and returns its result.
     #[track_caller]
-    pub fn submit(&mut self, op: Op) -> AdminResult {
+    pub fn submit(&mut self, op: impl Into<Op>) -> AdminResult {
         let token = self.next_admin_token();
         let id = Some(self.next_request_id());
-        self.event(ServiceEvent::Submit { token, id, dry_run: None, op });
+        self.event(ServiceEvent::Submit { token, id, dry_run: None, op: op.into() });
         self.take_response(token)
     }
 
@@ -942,7 +954,7 @@ impl Fleet {
 
     /// Starts creating a volume of `mib` MiB with 16 MiB chunks.
     pub fn create(&mut self, name: &str, mib: u64) -> BranchId {
-        let create = create_request(name, mib << 20, Some(24), Class::default().copies);
+        let create = create_request(name, mib << 20, Some(24), Class::default().copies());
         self.admin(create).expect("a volume is created");
         self.state.volume_named(name).expect("the object exists").1.branch
     }
@@ -957,8 +969,7 @@ impl Fleet {
 
     /// Runs until no branch is assigned and all maintenance sessions have ended.
     pub fn settle(&mut self, secs: u64) {
-        let settled =
-            |b: &crate::Branch| b.assigned.is_none() && (b.session.is_none() || b.guest().is_some());
+        let settled = |b: &Branch| b.assigned.is_none() && (b.session.is_none() || b.guest().is_some());
         self.until("settled", secs, |fleet| fleet.state.branches().values().all(settled));
     }
 
@@ -1008,12 +1019,8 @@ impl Fleet {
 
     /// Returns the messages of the events of one kind.
     pub fn event_messages(&self, kind: &str) -> Vec<String> {
-        let events = self
-            .state
-            .events()
-            .values()
-            .filter(|event| schema::v1::EventKind::from(&event.kind).to_string() == kind);
-        events.map(|event| event.kind.to_string()).collect()
+        let events = self.state.events().values().filter(|event| event.kind().to_string() == kind);
+        events.map(|event| event.text.clone()).collect()
     }
 
     /// Changes a cluster setting.
@@ -1023,7 +1030,7 @@ impl Fleet {
 
     /// Returns the number of committed commands that placed new replicas of existing chunks.
     pub fn placements(&self) -> usize {
-        self.log.iter().filter(|op| matches!(op, Op::Place { .. })).count()
+        self.log.iter().filter(|op| op.is::<Place>()).count()
     }
 
     pub fn status(&mut self) -> v1::ClusterStatus {

@@ -7,20 +7,29 @@
 pub(crate) mod fleet;
 pub(crate) mod requests;
 
-use crate::core::commands::command::{PlaceItem, Plan, PruneItem, SnapshotItem};
-use crate::core::membership::rows::DownCause;
-use crate::core::tables::Row;
-use crate::{AdminRefusal, AdminResponse, Class, Command, KeyChange, MetaState, Op, Response, Table};
+use crate::core::placement::plan::Plan;
+use crate::stored::{
+    AckedList, Assign, Attach, BackupChange, Class, ClassChange, ClusterInit, Created, Detach, DriveAdd,
+    DriveMounted, DriveMove, JobStarted, NodeAdd, NodeAdded, NodeDown, NodeUp, Place, PlaceItem, Propose,
+    Prune, PruneItem, RetentionListsAcked, Rollback, SliceMounts, SnapshotCreate, SnapshotItem, ViewId,
+    VolumeCreate, VolumeDelete, VolumeSet, VolumeTrash,
+};
+use crate::{AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Op, Response, Row};
 use errors::ErrorCode;
 use proto::control::{
     Attached, ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind, StoredReplica, VolumeRef,
 };
 use proto::{
-    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
-    LogIndex, MemberState, MountId, NodeId, ProcessNumber, RequestId, VolumeId,
+    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation, JobId,
+    LogIndex, MemberState, MountId, NodeId, ProcessNumber, PublicKeyId, RequestId, SnapshotId, VolumeId,
 };
+use schema::backups::state::Task;
 use schema::calls::Method;
+use schema::event::EventKind;
 use schema::refusal::ObjectKind;
+use schema::rows::task_work::Work;
+use schema::rows::{DownCause, NewEvent};
+use schema::v1;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -28,13 +37,27 @@ pub const MIB: u64 = 1 << 20;
 
 pub type AdminResult = Result<AdminResponse, AdminRefusal>;
 
-/// The response to a call whose message is empty, such as `Done`, or a `DrainResponse` without a job.
-pub const DONE: AdminResult = Ok(AdminResponse::Encoded(Vec::new()));
+/// Returns the response to a call that has no result.
+pub fn done() -> AdminResult {
+    Ok(AdminResponse::of(&v1::Done {}))
+}
+
+/// Returns the result of a command that has created or restored the volume.
+pub fn volume_created(volume: VolumeId) -> AdminResponse {
+    AdminResponse::of(&v1::VolumeCreated { id: volume.0 })
+}
 
 /// Returns the message in the result of the call `M`, which must have succeeded.
 #[track_caller]
 pub fn message_of<M: Method>(method: M, result: AdminResult) -> M::Response {
     result.expect("the call succeeds").message(method).expect("the response has the call's message")
+}
+
+/// The stored values by table and key.
+type Database = BTreeMap<(&'static str, Vec<u8>), Arc<[u8]>>;
+
+fn dump(state: &MetaState) -> Database {
+    state.rows().map(|row| ((row.table, row.key), row.value)).collect()
 }
 
 /// A [`MetaState`] together with the rows that a database would hold for it.
@@ -43,7 +66,7 @@ pub fn message_of<M: Method>(method: M, result: AdminResult) -> M::Response {
 #[derive(Default)]
 pub struct World {
     pub state: MetaState,
-    pub rows: BTreeMap<(Table, Vec<u8>), Arc<[u8]>>,
+    rows: Database,
     /// The log index of the last command.
     pub index: u64,
     /// The timestamp of the last command. Each command advances it by 10 ms.
@@ -61,7 +84,7 @@ impl World {
     /// Creates a cluster with nodes 1 to `nodes`, all up and each with a confirmed drive.
     pub fn with_nodes(nodes: u32) -> World {
         let mut world = World { at_ms: 1_000_000, ..World::default() };
-        let init = Op::ClusterInit { cluster: ClusterId(77), name: "test".into() };
+        let init = ClusterInit { cluster: ClusterId(77), name: "test".into() };
         world.admin(init).expect("the cluster is initialized");
         for n in 1..=nodes {
             world.add_node(n);
@@ -79,13 +102,19 @@ impl World {
     /// Adds node `n` with a confirmed drive, and marks it up.
     pub fn add_node(&mut self, n: u32) {
         let added = self.admin(node_add_op(&format!("node-{n}"), &format!("10.0.0.{n}:1"), n.into()));
-        assert_eq!(added, Ok(AdminResponse::NodeAdded { node: NodeId(n), cluster: ClusterId(77) }));
+        assert_eq!(added, Ok(AdminResponse::of(&NodeAdded { node: NodeId(n), cluster: ClusterId(77) })));
         let drive = drive_of(n);
-        self.admin(Op::DriveAdd { node: NodeId(n), drive, capacity: 100 << 30, path: "/dev/x".into() })
-            .expect("a drive is added");
+        self.admin(DriveAdd {
+            node: NodeId(n),
+            drive,
+            capacity: 100 << 30,
+            path: "/dev/x".into(),
+            ..Default::default()
+        })
+        .expect("a drive is added");
         assert_eq!(self.mount(n, &[u64::from(n)]), MetaResponse::DriveConfirmed { drive });
         let expected_changes = self.state.nodes()[&NodeId(n)].changes;
-        assert!(self.internal(Op::NodeUp { node: NodeId(n), expected_changes, process: ProcessNumber(1) }));
+        assert!(self.internal(NodeUp { node: NodeId(n), expected_changes, process: ProcessNumber(1) }));
     }
 
     /// Reports a mount of node `n`'s drive with the given mount history.
@@ -95,7 +124,7 @@ impl World {
 
     /// Encodes, decodes and applies a command with an optional request id, stores the changed rows, and
     /// checks consistency.
-    pub fn apply(&mut self, request: Option<u128>, op: Op) -> Response {
+    pub fn apply(&mut self, request: Option<u128>, op: impl Into<Op>) -> Response {
         self.index += 1;
         self.at_ms += 10;
         let command = Command {
@@ -103,7 +132,7 @@ impl World {
             uptime_ms: self.at_ms - self.stopped_ms,
             request: request.map(RequestId),
             caller: None,
-            op,
+            op: op.into(),
         };
         let command = Command::decode(&command.encode()).expect("an encoded command decodes");
         let outcome = self.state.apply(LogIndex(self.index), &command);
@@ -121,18 +150,33 @@ impl World {
     pub fn compare(&self) {
         self.state.check();
         let kept = self.rows.iter().map(|((table, key), value)| Row {
-            table: *table,
+            table,
             key: key.clone(),
             value: value.clone(),
         });
         let loaded = MetaState::load(kept).expect("rows are readable");
         assert!(loaded == self.state, "the changes rebuild the state");
-        let snapshot = MetaState::load(self.state.rows()).expect("rows are readable");
-        assert!(snapshot == self.state, "the snapshot rebuilds the state");
+
+        // Loading takes most of a test's time, so it is not repeated for the same rows. Unlike the database, a dump
+        // also has the single rows that were never changed.
+        let mut with_defaults = dump(&MetaState::new());
+        with_defaults.extend(self.rows.clone());
+        if dump(&self.state) != with_defaults {
+            let snapshot = MetaState::load(self.state.rows()).expect("rows are readable");
+            assert!(snapshot == self.state, "the snapshot rebuilds the state");
+        }
+    }
+
+    /// Replaces the state and all stored rows, as the founding of a cluster or a restore does.
+    pub fn install(&mut self, state: MetaState) {
+        self.rows = dump(&state);
+        self.index = state.header().applied.0;
+        self.state = state;
+        self.compare();
     }
 
     /// Applies an operator's command.
-    pub fn admin(&mut self, op: Op) -> Result<AdminResponse, AdminRefusal> {
+    pub fn admin(&mut self, op: impl Into<Op>) -> Result<AdminResponse, AdminRefusal> {
         match self.apply(None, op) {
             Response::Admin(a) => a,
             other => panic!("expected an admin response: {other:?}"),
@@ -140,18 +184,18 @@ impl World {
     }
     /// Applies an operator's command that must be refused, and returns the error code.
     #[track_caller]
-    pub fn refusal_code(&mut self, op: Op) -> ErrorCode {
+    pub fn refusal_code(&mut self, op: impl Into<Op>) -> ErrorCode {
         self.admin(op).expect_err("the command is refused").code()
     }
     /// Applies a node's command.
-    pub fn node(&mut self, op: Op) -> MetaResponse {
+    pub fn node(&mut self, op: impl Into<Op>) -> MetaResponse {
         match self.apply(None, op) {
             Response::Node(a) => a,
             other => panic!("expected a node response: {other:?}"),
         }
     }
     /// Applies one of the leader's own commands, and returns whether it took effect.
-    pub fn internal(&mut self, op: Op) -> bool {
+    pub fn internal(&mut self, op: impl Into<Op>) -> bool {
         match self.apply(None, op) {
             Response::Internal(changed) => changed,
             other => panic!("expected an internal response: {other:?}"),
@@ -159,20 +203,39 @@ impl World {
     }
 
     /// Builds a command that creates a volume of 16 MiB chunks, with one replica on each of `nodes`.
-    pub fn create_op(&self, name: &str, size: u64, nodes: &[u32]) -> Op {
+    pub fn create_op(&self, name: &str, size: u64, nodes: &[u32]) -> VolumeCreate {
         let geometry = Geometry { size, chunk_shift: 24 };
         let plan = Plan {
             groups: vec![nodes.iter().map(|n| drive_of(*n)).collect()],
             chunks: vec![0; geometry.chunks() as usize],
         };
         let class = Class::of_copies(u8::try_from(nodes.len()).expect("the count fits"));
-        Op::VolumeCreate { name: name.into(), geometry, class, plan }
+        VolumeCreate { name: name.into(), geometry, class, plan, ..Default::default() }
+    }
+
+    /// Creates a volume, but not its replicas.
+    pub fn create(&mut self, op: VolumeCreate) -> VolumeId {
+        let created = self.admin(op).and_then(|result| result.get::<v1::VolumeCreated>());
+        VolumeId(created.expect("the volume is created").id)
+    }
+
+    /// Applies a command that must start a job.
+    #[track_caller]
+    pub fn start_job(&mut self, op: impl Into<Op>) -> JobId {
+        self.admin(op).and_then(|result| result.get::<JobStarted>()).expect("a job starts").job
+    }
+
+    #[track_caller]
+    pub fn assert_last_event(&self, expected: EventKind) {
+        let v1::Event { kind, severity, text, .. } =
+            self.state.events().values().next_back().expect("there are events").clone();
+        assert_eq!(NewEvent { kind, severity, text }, NewEvent::from(expected));
     }
 
     /// Creates a ready, cleanly detached volume of 16 MiB chunks on `nodes`.
     pub fn volume(&mut self, name: &str, size: u64, nodes: &[u32]) -> (VolumeId, BranchId) {
         let op = self.create_op(name, size, nodes);
-        let Ok(AdminResponse::VolumeCreated { volume }) = self.admin(op) else { panic!("not created") };
+        let volume = self.create(op);
         let branch = self.state.volumes()[&volume].branch;
         if self.state.branches()[&branch].session.is_none() {
             // No session was opened with the volume, because the creating node's process is not known yet.
@@ -181,8 +244,8 @@ impl World {
         let placement = self.state.branches()[&branch].placement;
         let epoch = self.epoch(branch);
         self.node(created_op(branch, epoch, placement));
-        self.internal(Op::Assign { branch, epoch, node: None });
-        assert_eq!(self.node(Op::Detach { branch, epoch, clean: true }), MetaResponse::Ok);
+        self.internal(Assign { branch, epoch, node: None });
+        assert_eq!(self.node(Detach { branch, epoch, clean: true }), MetaResponse::Ok);
         assert!(self.state.is_healthy(branch));
         (volume, branch)
     }
@@ -214,12 +277,12 @@ impl World {
 
     /// Ends the session at `epoch` with a clean detach.
     pub fn detach(&mut self, branch: BranchId, epoch: Epoch) -> MetaResponse {
-        self.node(Op::Detach { branch, epoch, clean: true })
+        self.node(Detach { branch, epoch, clean: true })
     }
 
     /// Assigns `node` to run a maintenance session for `branch`.
     pub fn assign(&mut self, branch: BranchId, node: u32) {
-        self.internal(Op::Assign { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
+        self.internal(Assign { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
     }
 
     /// Assigns `node` to `branch` and opens its maintenance session.
@@ -236,8 +299,8 @@ impl World {
     /// Starts a snapshot that cannot be deleted before `protect_until_ms`.
     pub fn protected_snapshot(&mut self, volume: VolumeId, name: &str, protect_until_ms: u64) -> AdminResult {
         let branch = self.state.volumes()[&volume].branch;
-        let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
-        self.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms })
+        let items = vec![SnapshotItem { volume, branch, name: name.into(), id: SnapshotId(7) }];
+        self.admin(SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms })
     }
 
     pub fn snapshot_names(&self, volume: VolumeId) -> Vec<String> {
@@ -258,7 +321,7 @@ impl World {
     pub fn ack_lists(&mut self) {
         for (drive, branch) in self.pending_lists() {
             let index = self.state.retention_list(branch, drive).expect("the branch exists").index;
-            let ack = Op::RetentionListsAcked { lists: vec![(drive, branch, index)] };
+            let ack = RetentionListsAcked { lists: vec![AckedList { drive, branch, index }] };
             assert!(self.internal(ack.clone()));
             assert!(!self.internal(ack), "a duplicate changes nothing");
         }
@@ -282,7 +345,7 @@ impl World {
 
     /// Proposes `changes` and returns the resulting configuration of the first chunk.
     pub fn propose(&mut self, branch: BranchId, epoch: Epoch, changes: Vec<ChunkChange>) -> Configuration {
-        match self.node(Op::Propose { branch, epoch, changes }) {
+        match self.node(Propose { branch, epoch, changes }) {
             MetaResponse::Configurations { chunks, .. } => chunks[0].1.clone(),
             other => panic!("expected configurations: {other:?}"),
         }
@@ -300,30 +363,30 @@ impl World {
     pub fn place(&mut self, branch: BranchId, chunk: u32, n: u32, replaces: Option<DriveId>) -> bool {
         let from = self.config(branch, chunk).number;
         let items = vec![PlaceItem { chunk: ChunkIndex(chunk), from, drive: drive_of(n), replaces }];
-        self.internal(Op::Place { branch, epoch: self.epoch(branch), items })
+        self.internal(Place { branch, epoch: self.epoch(branch), items })
     }
 
     /// Prunes the replica of `chunk` on node `n`, and returns whether the command took effect.
     pub fn prune(&mut self, branch: BranchId, chunk: u32, n: u32) -> bool {
         let from = self.config(branch, chunk).number;
         let items = vec![PruneItem { chunk: ChunkIndex(chunk), from, drive: drive_of(n) }];
-        self.internal(Op::Prune { branch, epoch: self.epoch(branch), items })
+        self.internal(Prune { branch, epoch: self.epoch(branch), items })
     }
 
     pub fn down(&mut self, n: u32) {
         let node = NodeId(n);
         let expected_changes = self.state.nodes()[&NodeId(n)].changes;
-        assert!(self.internal(Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat }));
+        assert!(self.internal(NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat.into() }));
     }
     pub fn up(&mut self, n: u32, process: u64) {
         let node = NodeId(n);
         let expected_changes = self.state.nodes()[&NodeId(n)].changes;
-        assert!(self.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(process) }));
+        assert!(self.internal(NodeUp { node, expected_changes, process: ProcessNumber(process) }));
     }
 }
 
 /// Builds an unforced attach from process 1 of `node`.
-pub fn attach_op(branch: BranchId, node: u32, kind: SessionKind) -> Op {
+pub fn attach_op(branch: BranchId, node: u32, kind: SessionKind) -> Attach {
     attach_with(branch, node, kind, Takeover::Never, None)
 }
 
@@ -343,20 +406,20 @@ pub fn attach_with(
     kind: SessionKind,
     how: Takeover,
     after: Option<Epoch>,
-) -> Op {
+) -> Attach {
     let force = matches!(how, Takeover::Forced | Takeover::ForcedAndUnreachable);
     let holder_unreachable = matches!(how, Takeover::Unreachable | Takeover::ForcedAndUnreachable);
     let volume = VolumeRef::Branch(branch);
     let node = NodeId(node);
     let process = ProcessNumber(1);
-    Op::Attach { volume, node, process, kind, force, holder_unreachable, after }
+    Attach { volume, node, process, kind, force, holder_unreachable, after }
 }
 
 /// Builds a command that adds a node without a zone.
 pub fn node_add_op(name: &str, address: &str, identity: u128) -> Op {
     let name = name.into();
     let address = address.into();
-    Op::NodeAdd { name, zone: String::new(), address, identity }
+    NodeAdd { name, zone: String::new(), address, identity: PublicKeyId(identity) }.into()
 }
 
 /// Builds the report of a mount of node `n`'s drive, with the given mount history.
@@ -364,18 +427,19 @@ pub fn mount_op(n: u32, mounts: &[u64], capacity: u64, orphans: Vec<StoredReplic
     let node = NodeId(n);
     let drive = drive_of(n);
     let mounts = mounts.iter().copied().map(MountId).collect();
-    Op::DriveMounted { node, drive, mounts, capacity, path: "/dev/x".into(), orphans, unknown }
+    DriveMounted { node, drive, mounts, capacity, path: "/dev/x".into(), orphans, unknown }.into()
 }
 
 /// Builds a command that gives the drive of node `n`, on which node `to` has found this mount, to node `to`.
 pub fn drive_move_op(n: u32, to: u32, mount: u64) -> Op {
-    Op::DriveMove { drive: drive_of(n), to: NodeId(to), mounts: [(drive_of(n), vec![MountId(mount)])].into() }
+    let mounts = vec![SliceMounts { slice: drive_of(n), mounts: vec![MountId(mount)] }];
+    DriveMove { drive: drive_of(n), to: NodeId(to), mounts }.into()
 }
 
 /// Builds a command that rolls a volume of three chunks back to generation `n` of `branch`.
-pub fn rollback_op(volume: VolumeId, current_branch: BranchId, branch: BranchId, n: u32) -> Op {
+pub fn rollback_op(volume: VolumeId, current_branch: BranchId, branch: BranchId, n: u32) -> Rollback {
     let plan = plan_on([1, 2, 3], 3);
-    Op::Rollback { volume, current_branch, branch, generation: g(n), plan, safety: None }
+    Rollback { volume, current_branch, branch, generation: g(n), plan, safety: None }
 }
 
 /// Builds a change that maps each member of `c` to a new state. Returning `None` removes the member.
@@ -409,8 +473,8 @@ pub fn states(c: &Configuration) -> Vec<MemberState> {
 }
 
 /// Builds the report that a placement was created without any failed drive.
-pub fn created_op(branch: BranchId, epoch: Epoch, placement: u32) -> Op {
-    Op::Created { branch, epoch, placement, chunks: 0..u32::MAX, failed: vec![], replacements: vec![] }
+pub fn created_op(branch: BranchId, epoch: Epoch, placement: u32) -> Created {
+    Created { branch, epoch, placement, first_chunk: 0, end_chunk: u32::MAX, ..Default::default() }
 }
 
 /// Shorthand for generation `n`, written as in messages (`g1`).
@@ -428,19 +492,33 @@ pub fn plan_on(nodes: [u32; 3], chunks: usize) -> Plan {
 }
 
 /// Builds a command that clones generation `n` of `branch` onto nodes 1 to 3.
-pub fn clone_op(branch: BranchId, n: u32, name: &str, size: u64) -> Op {
+pub fn clone_op(branch: BranchId, n: u32, name: &str, size: u64) -> VolumeCreate {
     let plan = plan_on([1, 2, 3], usize::try_from(size.div_ceil(16 * MIB)).expect("the count fits"));
-    Op::CloneCreate { branch, generation: g(n), name: name.into(), size, class: Class::default(), plan }
+    let geometry = Geometry { size, chunk_shift: 24 };
+    let parent = Some(ViewId { branch, generation: g(n) });
+    VolumeCreate { name: name.into(), geometry, plan, parent, ..Default::default() }
 }
 
 /// Builds a command that erases a volume and its snapshots at once.
 pub fn delete_op(volume: VolumeId) -> Op {
-    Op::VolumeDelete { volume, force: None, with_snapshots: true }
+    VolumeDelete { volume, force: None, with_snapshots: true }.into()
 }
 
 /// Builds a command that moves a volume and its snapshots to the trash.
 pub fn trash_op(volume: VolumeId) -> Op {
-    Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false }
+    VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false }.into()
+}
+
+/// Builds a command that changes the number of copies, and optionally their minimum.
+pub fn copies_op(volume: VolumeId, copies: u32, min_in_sync: Option<u32>) -> Op {
+    let change = ClassChange { copies: Some(copies), min_in_sync };
+    VolumeSet { volume, change, ..Default::default() }.into()
+}
+
+/// Builds a command that queues a task for the backup daemons, as the next job of `state`.
+pub fn task_op(state: &MetaState, work: Work) -> Op {
+    let start = vec![Task::new(JobId(0), work, 0).row];
+    BackupChange { start, last_job: state.header().last_job, ..Default::default() }.into()
 }
 
 pub fn is_attached(response: &MetaResponse) -> bool {

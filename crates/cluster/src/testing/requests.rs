@@ -2,7 +2,7 @@
 
 use crate::Request;
 use proto::{DriveId, JobId, VolumeId};
-use schema::backups::Record;
+use schema::backups::state::SharedRow;
 use schema::{rpc, v1};
 use std::collections::BTreeMap;
 
@@ -200,10 +200,14 @@ pub fn backup_request(volume: &str) -> Request {
     Request::new(rpc::StartBackup, message)
 }
 
-/// Writes a record, whatever its version.
-pub fn record_request<T: Record>(name: &str, value: &T) -> Request {
-    let put = [(T::key(name), value.encode())].into();
-    Request::new(rpc::CommitRecords, v1::CommitRecordsRequest { put, ..Default::default() })
+pub fn commit_request(commit: v1::BackupCommit) -> Request {
+    let message = v1::CommitBackupRowsRequest { commit: Some(commit), ..Default::default() };
+    Request::new(rpc::CommitBackupRows, message)
+}
+
+/// Writes a row, whatever its version.
+pub fn row_request(name: &str, value: &impl SharedRow) -> Request {
+    commit_request(v1::BackupCommit { put: vec![value.to_row(name)], ..Default::default() })
 }
 
 /// Holds a volume as a cold one, or releases it if there is no `ticket`.
@@ -214,7 +218,7 @@ pub fn hold_request(volume: VolumeId, ticket: Option<u64>) -> Request {
         change.reason = "cold".into();
         change.ticket = ticket;
     }
-    Request::new(rpc::CommitRecords, v1::CommitRecordsRequest { holds: vec![change], ..Default::default() })
+    commit_request(v1::BackupCommit { holds: vec![change], ..Default::default() })
 }
 
 // Hosts, jobs and settings.

@@ -3,11 +3,17 @@
 //! Each test applies commands to a [`World`] and checks the exact response, also for duplicate and delayed
 //! commands.
 
-use crate::core::commands::command::{Plan, Replacement};
 use crate::core::commands::event::EVENTS_MAX;
+use crate::core::placement::plan::Plan;
+use crate::stored::setting_set::Setting;
+use crate::stored::{
+    Assign, ClusterInit, Created, LogEntry, Phase, Pool, Propose, Release, Replacement, SettingSet,
+    VolumeCreate, VolumeDelete, VolumeRename, VolumeResize,
+};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, Command, DecodeError, Op, Phase, Response, Setting};
+use crate::{AdminRefusal, AdminResponse, Command, DecodeError, Response};
 use errors::ErrorCode;
+use prost::Message;
 use proto::MemberState::{InSync, Stale};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, NodeId, ProcessNumber, VolumeId};
@@ -20,7 +26,7 @@ fn an_unknown_command_is_an_error_and_never_skipped() {
         uptime_ms: 0,
         request: None,
         caller: None,
-        op: Op::Release { branch: BranchId(1), epoch: Epoch(1) },
+        op: Release { branch: BranchId(1), epoch: Epoch(1) }.into(),
     }
     .encode();
     assert!(Command::decode(&good).is_ok());
@@ -34,20 +40,25 @@ fn an_unknown_command_is_an_error_and_never_skipped() {
     }
     assert!(matches!(Command::decode(&[good[0], 0, 0, 250, 1]), Err(DecodeError::Malformed(_))));
     assert!(matches!(Command::decode(&good[..good.len() - 1]), Err(DecodeError::Malformed(_))));
+    let level = good[0];
     let long = [good, vec![0]].concat();
-    assert_eq!(Command::decode(&long), Err(DecodeError::Trailing(1)));
+    assert!(matches!(Command::decode(&long), Err(DecodeError::Malformed(_))));
+    // This message is valid, but it is not an operation.
+    let entry = LogEntry { op: schema::Any::of(&Pool {}), ..Default::default() };
+    let unknown = [vec![level], entry.encode_to_vec()].concat();
+    assert!(matches!(Command::decode(&unknown), Err(DecodeError::Malformed(_))));
 }
 
 #[test]
 fn a_cluster_is_initialized_only_once() {
     let mut world = World::default();
-    let init = Op::ClusterInit { cluster: ClusterId(5), name: "c".into() };
+    let init = ClusterInit { cluster: ClusterId(5), name: "c".into() };
     let node = node_add_op("a", "x:1", 1);
     assert_eq!(world.admin(node), Err(AdminRefusal::NoCluster));
-    let created = AdminResponse::ClusterCreated { cluster: ClusterId(5) };
-    assert_eq!(world.admin(init.clone()), Ok(created));
+    assert_eq!(world.admin(init.clone()), Ok(AdminResponse::Done));
+    assert_eq!(world.state.header().cluster.as_ref().unwrap().id, ClusterId(5));
     assert_eq!(world.admin(init), Err(AdminRefusal::ClusterExists { name: "c".into() }));
-    assert_eq!(world.admin(Op::SettingSet { setting: Setting::DownOut(20_000) }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(SettingSet { setting: Some(Setting::DownOut(20_000)) }), Ok(AdminResponse::Done));
     assert_eq!(world.state.settings().down_out_ms, 20_000);
 }
 
@@ -55,7 +66,7 @@ fn a_cluster_is_initialized_only_once() {
 fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     let mut world = World::with_nodes(3);
     let op = world.create_op("v", 40 * MIB, &[1, 2, 3]);
-    assert_eq!(world.admin(op.clone()), Ok(AdminResponse::VolumeCreated { volume: VolumeId(1) }));
+    assert_eq!(world.admin(op.clone()), Ok(volume_created(VolumeId(1))));
     assert_eq!(world.admin(op), Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: "v".into() }));
     let branch = world.lookup("v").1;
     assert_eq!(world.attach(branch, 1, SessionKind::Guest), MetaResponse::Refused(MetaRefusal::NotReady));
@@ -67,8 +78,8 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     // Another node can take over the creation, but only after it is assigned.
     let rejected = old_epoch(Epoch(1));
     assert_eq!(world.attach(branch, 2, SessionKind::Maintenance), rejected, "node 2 is not assigned");
-    assert!(world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }));
-    assert!(!world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }), "duplicate");
+    assert!(world.internal(Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }));
+    assert!(!world.internal(Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }), "duplicate");
     let attachment = world.attached(branch, 2, SessionKind::Maintenance);
     assert_eq!(
         (attachment.epoch, attachment.placement, attachment.clean, attachment.configurations().len()),
@@ -96,7 +107,7 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
         MetaResponse::Created { configurations, placement: None },
         "a duplicate gets the same response"
     );
-    assert_eq!(world.state.branches()[&branch].phase, Phase::Ready);
+    assert_eq!(world.state.branches()[&branch].phase(), Phase::Ready);
 }
 
 #[test]
@@ -113,11 +124,12 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     };
     // Chunk 0 has a valid replacement, chunk 1 an invalid one (the failed drive itself), and chunk 2 none.
     let replacements = vec![replacement(0, 4), replacement(1, 3)];
-    let created = Op::Created {
+    let created = Created {
         branch,
         epoch: attachment.epoch,
         placement: 1,
-        chunks: 0..u32::MAX,
+        first_chunk: 0,
+        end_chunk: u32::MAX,
         failed,
         replacements,
     };
@@ -153,11 +165,12 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     let branch = world.lookup("w").1;
     let epoch = world.maintenance(branch, 1).epoch;
     let failed = vec![drive_of(2), drive_of(3)];
-    let response = world.node(Op::Created {
+    let response = world.node(Created {
         branch,
         epoch,
         placement: 1,
-        chunks: 0..u32::MAX,
+        first_chunk: 0,
+        end_chunk: u32::MAX,
         failed,
         replacements: vec![],
     });
@@ -168,27 +181,19 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
 #[test]
 fn an_invalid_size_or_plan_is_refused() {
     let mut world = World::with_nodes(3);
-    let mut with = |change: &dyn Fn(&mut Op)| {
+    let mut with = |change: &dyn Fn(&mut VolumeCreate)| {
         let mut op = world.create_op("v", 32 * MIB, &[1, 2, 3]);
         change(&mut op);
         world.admin(op).unwrap_err()
     };
-    let size = with(&|op| {
-        if let Op::VolumeCreate { geometry, .. } = op {
-            geometry.size += 1;
-        }
-    });
+    let size = with(&|op| op.geometry.size += 1);
     assert_eq!(size, AdminRefusal::BadSize { size: 32 * MIB + 1, nearest: 32 * MIB });
     let outdated: [&dyn Fn(&mut Plan); 4] =
         [&|p| p.chunks.truncate(1), &|p| p.chunks[0] = 1, &|p| p.groups[0][2] = DriveId(5), &|p| {
             p.groups[0][2] = p.groups[0][1]
         }];
     for change in outdated {
-        let refusal = with(&|op| {
-            if let Op::VolumeCreate { plan, .. } = op {
-                change(plan);
-            }
-        });
+        let refusal = with(&|op| change(&mut op.plan));
         assert_eq!(refusal, AdminRefusal::PlacementOutdated);
     }
 }
@@ -199,11 +204,8 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
     let epoch = world.guest(branch, 1).epoch;
     let attached =
         AdminRefusal::Attached { name: "v".into(), node: NodeId(1), node_name: "node-1".into(), epoch };
-    let delete = |force: Option<&str>| Op::VolumeDelete {
-        volume,
-        force: force.map(Into::into),
-        with_snapshots: false,
-    };
+    let delete =
+        |force: Option<&str>| VolumeDelete { volume, force: force.map(Into::into), with_snapshots: false };
     assert_eq!(world.admin(delete(None)), Err(attached));
     assert_eq!(world.admin(delete(Some("it is a test"))), Ok(AdminResponse::Done));
     assert_eq!(world.admin(delete(None)), err_not_found(ObjectKind::Volume, "v1"));
@@ -211,7 +213,7 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
         assert_eq!(world.state.garbage(drive_of(n), 10).len(), 3);
         assert_eq!(world.state.replicas_on(drive_of(n)), 0);
     }
-    let c = Op::Propose { branch, epoch, changes: vec![] };
+    let c = Propose { branch, epoch, changes: vec![] };
     assert_eq!(world.node(c), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     let (again, _) = world.volume("v", MIB, &[1, 2, 3]);
     assert_ne!(again, volume, "ids are never reused");
@@ -247,14 +249,14 @@ fn orphans_reported_at_mount_become_garbage() {
 fn a_volume_is_renamed_grown_and_given_another_class() {
     let (mut world, volume, branch) = World::with_volume(4, 20 * MIB);
     world.volume("other", MIB, &[1, 2, 3]);
-    let rename = |from: &str, to: &str| Op::VolumeRename { volume, from: from.into(), to: to.into() };
+    let rename = |from: &str, to: &str| VolumeRename { volume, from: from.into(), to: to.into() };
     assert_eq!(world.admin(rename("v", "other")), err_exists(ObjectKind::Volume, "other"));
     assert_eq!(world.admin(rename("v", "x")), Ok(AdminResponse::Done));
     assert_eq!(world.admin(rename("v", "y")), err_changed("x"));
 
     let group = vec![drive_of(2), drive_of(3), drive_of(4)];
     let plan = |n| Plan { groups: vec![group.clone()], chunks: vec![0; n] };
-    let resize = |from, to, n| Op::VolumeResize { volume, from: from * MIB, to: to * MIB, plan: plan(n) };
+    let resize = |from, to, n| VolumeResize { volume, from: from * MIB, to: to * MIB, plan: plan(n) };
     let shrink = AdminRefusal::Shrink { name: "x".into(), size: 20 * MIB, to: 10 * MIB };
     assert_eq!(world.admin(resize(20, 10, 0)), Err(shrink));
     assert_eq!(world.admin(resize(20, 30, 0)), Ok(AdminResponse::Done), "within the last chunk");
@@ -270,11 +272,12 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     let m = world.maintenance(branch, 2);
     let numbers: Vec<u64> = m.configurations().iter().map(|c| c.number.0).collect();
     assert_eq!((m.placement, numbers), (Some(2), vec![1, 1, 0, 0]));
-    let created = Op::Created {
+    let created = Created {
         branch,
         epoch: m.epoch,
         placement: 2,
-        chunks: 2..4,
+        first_chunk: 2,
+        end_chunk: 4,
         failed: vec![],
         replacements: vec![],
     };
@@ -285,8 +288,7 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
         "only the reported chunks are returned"
     );
 
-    let op =
-        |min_in_sync| Op::VolumeSet { volume, change: crate::ClassChange { copies: Some(2), min_in_sync } };
+    let op = |min_in_sync| copies_op(volume, 2, min_in_sync);
     assert_eq!(world.admin(op(Some(3))), Err(AdminRefusal::BadMinInSync { min_in_sync: 3, copies: 2 }));
     assert_eq!(world.admin(op(None)), Ok(AdminResponse::Done));
     assert_eq!(world.state.chunks(branch).unwrap().unhealthy(), 4, "every chunk has a surplus replica");
@@ -395,10 +397,12 @@ fn the_event_log_and_response_cache_are_bounded() {
     let mut index = world.index;
     for i in 0..(EVENTS_MAX as u64 + 5) {
         index += 1;
-        let op = Op::SettingSet { setting: Setting::DownOut(60_000 + i) };
+        let op = SettingSet { setting: Some(Setting::DownOut(60_000 + i)) };
         let request = Some(proto::RequestId(u128::from(i)));
-        let outcome = state
-            .apply(proto::LogIndex(index), &Command { at_ms: i, uptime_ms: i, request, caller: None, op });
+        let outcome = state.apply(
+            proto::LogIndex(index),
+            &Command { at_ms: i, uptime_ms: i, request, caller: None, op: op.into() },
+        );
         assert!(
             outcome.changes.len() <= 7,
             "only the header, settings, and rotated event and response rows change"

@@ -3,25 +3,26 @@
 //! Each handler filters its own response. These tests take the calls and their fields from the schema, so they also
 //! cover a new call. If it lists a new kind of object, add one to [`site`].
 
-use crate::features::projects::Owner;
+use crate::stored::Balance;
 use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{
-    attach_policy_request, backup_request, cancel_request, clone_message, delete_request, flatten_request,
-    policy_request, record_request, rename_request, restore_request, retire_request, shrink_request,
-    snapshot_name, snapshot_request,
+    attach_policy_request, backup_request, cancel_request, clone_message, delete_request,
+    delete_snapshot_request, flatten_request, policy_request, rename_request, restore_request,
+    retire_request, row_request, shrink_request, snapshot_name, snapshot_request,
 };
 use crate::testing::{AdminResult, MIB, message_of};
-use crate::{AdminRefusal, AdminResponse, Caller, Op, Request, Service};
+use crate::{AdminRefusal, AdminResponse, Caller, Request, Service};
 use errors::ErrorCode;
 use prost::encoding;
 use proto::control::health::{Stall, StallCause};
 use proto::control::{JobBlocker, MetaRequest};
 use proto::space::{MeasureResult, UsageTotals};
 use proto::{BranchId, Generation, Span};
-use schema::backups::{Catalog, CatalogEntry, DaemonStatus, RepositoryConfig, volume_record_name};
+use schema::backups::volume_record_name;
 use schema::calls::{self, Call};
 use schema::reflect::{Kind, fields};
 use schema::roles::Role;
+use schema::rows::{Catalog, CatalogEntry, DaemonStatus, Owner, RepositoryConfig};
 use schema::rpc;
 use schema::v1::{self, ObjectType};
 use std::collections::BTreeSet;
@@ -65,8 +66,8 @@ fn site() -> Fleet {
     assert_eq!(message_of(rpc::FlattenVolume, fleet.admin(flatten_request("lab/clone"))).id, OWN_JOB);
 
     fleet.code(policy_request("p", "yearly", 0, 1)).unwrap();
-    fleet.code(record_request("r", &RepositoryConfig::default())).unwrap();
-    fleet.code(record_request("node-1", &DaemonStatus::default())).unwrap();
+    fleet.code(row_request("r", &RepositoryConfig::default())).unwrap();
+    fleet.code(row_request("node-1", &DaemonStatus::default())).unwrap();
     for name in ["lab/parent", "zebra/parent"] {
         fleet.code(attach_policy_request("p", name)).unwrap();
         add_backup(&mut fleet, name);
@@ -90,7 +91,7 @@ fn add_backup(fleet: &mut Fleet, name: &str) {
         ..Default::default()
     };
     let catalog = Catalog { repository: "r".into(), volume: name.into(), backups: vec![backup], omitted: 0 };
-    fleet.code(record_request(&volume_record_name("r", name), &catalog)).unwrap();
+    fleet.code(row_request(&volume_record_name("r", name), &catalog)).unwrap();
 }
 
 fn leaders_calls() -> impl Iterator<Item = &'static Call> {
@@ -145,7 +146,7 @@ fn ask(fleet: &mut Fleet, caller: Option<Caller>, request: &Request) -> AdminRes
 /// Returns a text that contains every string of the response or the refusal.
 fn text_of(result: &AdminResult) -> String {
     match result {
-        Ok(AdminResponse::Encoded(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
+        Ok(AdminResponse::Message(any)) => String::from_utf8_lossy(&any.value).into_owned(),
         other => format!("{other:?}"),
     }
 }
@@ -259,6 +260,19 @@ fn a_retry_does_not_follow_a_volume_out_of_the_project() {
 }
 
 #[test]
+fn a_cached_refusal_does_not_name_a_clone_in_another_project() {
+    let mut fleet = site();
+    let request = delete_snapshot_request("lab/parent", "s").with_id(Some(proto::RequestId(900)));
+    for caller in [None, Some(member())] {
+        let first = ask(&mut fleet, caller.clone(), &request).unwrap_err();
+        assert_eq!(first.code(), ErrorCode::HAS_CLONES);
+        let again = ask(&mut fleet, caller.clone(), &request);
+        assert_eq!(again, Err(AdminRefusal::from(first.failure())), "the cache has answered");
+        assert_eq!(text_of(&again).contains(FOREIGN), caller.is_none(), "{again:?}");
+    }
+}
+
+#[test]
 fn a_call_about_another_project_or_the_cluster_is_forbidden() {
     let mut fleet = site();
     fleet.caller = Some(member());
@@ -271,7 +285,7 @@ fn a_call_about_another_project_or_the_cluster_is_forbidden() {
             assert_eq!(fleet.code(request.clone()), Err(ErrorCode::FORBIDDEN), "{request:?}");
         }
     }
-    assert_eq!(fleet.submit(Op::Balance).unwrap_err().code(), ErrorCode::FORBIDDEN);
+    assert_eq!(fleet.submit(Balance {}).unwrap_err().code(), ErrorCode::FORBIDDEN);
 }
 
 #[test]

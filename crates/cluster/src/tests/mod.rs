@@ -3,7 +3,9 @@
 //! [`crate::testing`] has the two fixtures; read it first. [`properties`] checks invariants over random histories.
 
 mod commands;
+mod encodings;
 mod isolation;
+mod jobs;
 mod properties;
 mod released;
 mod scale;

@@ -3,20 +3,27 @@
 //! One test applies random commands, including duplicate and delayed ones, and checks invariants between each
 //! state and the next. Another injects random failures into a [`Fleet`] and checks that the cluster heals.
 
-use crate::core::branches::rows::PolicyId;
-use crate::core::commands::command::{PlaceItem, Plan, PruneItem, Replacement, SnapshotItem};
-use crate::core::membership::rows::DownCause;
-use crate::features::snapshots::rows::Quota;
+use crate::core::placement::plan::Plan;
+use crate::stored::branch_job::BranchWork;
+use crate::stored::{
+    AckedList, Assign, Attach, Branch, BranchJob, Class, Created, Detach, DetachParent, DriveMounted,
+    DriveRetire, Flatten, ForkPoint, ForkPointDrop, HandOver, JobCancel, Migrate, NodeDown, NodeUp, Phase,
+    Place, PlaceItem, PolicyAttach, PolicyCreate, PolicyDetach, PolicyRun, Propose, Prune, PruneItem, Quota,
+    QuotaSet, Release, Replacement, ReplicasDeleted, RetentionListsAcked, Rollback, SealAbort, Sealed,
+    Shrunk, SnapshotCreate, SnapshotDelete, SnapshotItem, SnapshotRename, SnapshotState, ViewId,
+    VolumeCreate, VolumeDelete, VolumePurge, VolumeResize, VolumeRestore, VolumeShrink, VolumeTrash,
+};
 use crate::testing::fleet::Fleet;
-use crate::testing::{World, drive_of};
-use crate::{Branch, Class, JobKind, JobState, MetaState, Op, Phase, Response, SnapshotState};
+use crate::testing::{World, copies_op, drive_of};
+use crate::{MetaState, Op, Response};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proto::control::{ChangeCause, ChunkChange, MetaResponse, SessionKind, StoredReplica, VolumeRef};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, ConfigNumber, DriveId, Epoch, Generation, Geometry, Incarnation,
-    JobId, Member, MemberState, MountId, NodeId, ProcessNumber, Span, VolumeId,
+    JobId, Member, MemberState, MountId, NodeId, ProcessNumber, ScheduleId, SnapshotId, Span, VolumeId,
 };
+use schema::rows::DownCause;
 use schema::v1::WaitFor;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,12 +133,14 @@ impl CommandBuilder<'_> {
         let size = u64::from(self.n[4] % 70 + 1) << 20;
         let geometry = Geometry { size, chunk_shift: 24 };
         Some(match kind {
-            0 | 1 => Op::VolumeCreate {
+            0 | 1 => VolumeCreate {
                 name: format!("v{}", self.n[3] % 3),
                 geometry,
                 class: Class::default(),
                 plan: self.plan(geometry.chunks()),
-            },
+                ..Default::default()
+            }
+            .into(),
             2 => {
                 let row = self.state.branches().get(&self.branch())?;
                 let grown = Geometry { size: row.geometry.size + size, ..row.geometry };
@@ -143,45 +152,41 @@ impl CommandBuilder<'_> {
                 if to > 400 << 20 {
                     return None;
                 }
-                Op::VolumeResize { volume, from, to, plan: self.plan(added) }
+                VolumeResize { volume, from, to, plan: self.plan(added) }.into()
             }
-            _ if self.n[1].is_multiple_of(3) => Op::VolumeDelete {
+            _ if self.n[1].is_multiple_of(3) => VolumeDelete {
                 volume: self.volume(),
                 force: (self.n[2].is_multiple_of(2)).then(|| "test".into()),
                 with_snapshots: self.n[3].is_multiple_of(2),
-            },
-            _ => Op::VolumeSet {
-                volume: self.volume(),
-                change: crate::ClassChange {
-                    copies: u8::try_from(self.n[2] % 3 + 2).ok(),
-                    min_in_sync: None,
-                },
-            },
+            }
+            .into(),
+            _ => copies_op(self.volume(), self.n[2] % 3 + 2, None),
         })
     }
 
     /// Builds a policy or quota command. The only policy retains one snapshot, and its runs may be outdated.
     fn policy(&self) -> Op {
-        let policy = PolicyId(1);
+        let policy = ScheduleId(1);
         let volume = self.volume();
         match self.n[1] % 8 {
-            0 => Op::PolicyCreate {
+            0 => PolicyCreate {
                 name: "p".into(),
                 schedules: vec![schedule::Schedule::parse("daily").expect("the schedule is valid")],
                 jitter_ms: 0,
                 retention: schedule::Retention { last: 1, ..Default::default() },
                 max_snapshots: 1,
-            },
-            1 => Op::PolicyAttach { policy, volume },
-            2 => Op::PolicyDetach { policy, volume },
-            3 => {
-                Op::QuotaSet { volume, quota: Some(Quota { max: self.n[2] % 4, manual_only: self.late > 0 }) }
             }
+            .into(),
+            1 => PolicyAttach { policy, volume }.into(),
+            2 => PolicyDetach { policy, volume }.into(),
+            3 => QuotaSet { volume, quota: Some(Quota { max: self.n[2] % 4, manual_only: self.late > 0 }) }
+                .into(),
             _ => {
                 let branch = self.state.volumes().get(&volume).map_or(self.branch(), |v| v.branch);
                 let name = format!("p{}", self.n[3]);
-                let item = SnapshotItem { volume, branch, name, id: u128::from(self.n[4]) };
-                Op::PolicyRun { policy, items: vec![item], slot_ms: 2_000_000 + u64::from(self.n[2]) * 1000 }
+                let item = SnapshotItem { volume, branch, name, id: SnapshotId(self.n[4].into()) };
+                PolicyRun { policy, items: vec![item], slot_ms: 2_000_000 + u64::from(self.n[2]) * 1000 }
+                    .into()
             }
         }
     }
@@ -191,14 +196,15 @@ impl CommandBuilder<'_> {
         let trashed: Vec<VolumeId> = self.state.trash().keys().copied().collect();
         let trashed = trashed.get(self.n[0] as usize % trashed.len().max(1)).copied();
         Some(match self.n[2] % 3 {
-            0 => Op::VolumeTrash {
+            0 => VolumeTrash {
                 volume: self.volume(),
                 force: self.n[3].is_multiple_of(2).then(|| "test".into()),
                 with_snapshots: !self.n[3].is_multiple_of(3),
                 allow_clones: self.n[3] % 5 > 1,
-            },
-            1 => Op::VolumeRestore { volume: trashed?, name: format!("v{}", self.n[3] % 3) },
-            _ => Op::VolumePurge { volume: trashed?, early: !self.n[3].is_multiple_of(4) },
+            }
+            .into(),
+            1 => VolumeRestore { volume: trashed?, name: format!("v{}", self.n[3] % 3) }.into(),
+            _ => VolumePurge { volume: trashed?, early: !self.n[3].is_multiple_of(4) }.into(),
         })
     }
 
@@ -209,10 +215,10 @@ impl CommandBuilder<'_> {
         let node = assigned.filter(|_| maintenance).unwrap_or(self.node(1));
         if maintenance && assigned.is_none() {
             let epoch = self.state.branches().get(&branch).map_or(Epoch(0), |b| b.epoch);
-            return Op::Assign { branch, epoch, node: Some(node) };
+            return Assign { branch, epoch, node: Some(node) }.into();
         }
         let known = self.state.nodes().get(&node).map_or(1, |n| n.process.0);
-        Op::Attach {
+        Attach {
             volume: VolumeRef::Branch(branch),
             node,
             process: ProcessNumber(
@@ -223,6 +229,7 @@ impl CommandBuilder<'_> {
             holder_unreachable: self.n[4].is_multiple_of(2),
             after: self.n[5 % self.n.len()].is_multiple_of(3).then(|| self.epoch()),
         }
+        .into()
     }
 
     fn session(&self, kind: u8) -> Option<Op> {
@@ -242,26 +249,29 @@ impl CommandBuilder<'_> {
                     .map(|c| Replacement { chunk: ChunkIndex(c), drives: self.group(3) })
                     .filter(|r| r.chunk.0 % 2 == 0)
                     .collect();
-                Op::Created {
+                Created {
                     branch,
                     epoch,
                     placement: row.placement,
-                    chunks: 0..u32::MAX,
+                    first_chunk: 0,
+                    end_chunk: u32::MAX,
                     failed,
                     replacements,
                 }
+                .into()
             }
-            10 if self.n[2].is_multiple_of(4) => Op::Migrate {
+            10 if self.n[2].is_multiple_of(4) => Migrate {
                 volume: self.volume(),
                 to: Some(self.node(3)),
                 force: self.n[4].is_multiple_of(3).then(|| "test".into()),
-            },
-            10 if self.n[2].is_multiple_of(3) => Op::HandOver { branch, epoch, to: self.node(3) },
-            10 => Op::Detach { branch, epoch, clean: self.n[1].is_multiple_of(2) },
-            11 if self.n[1].is_multiple_of(3) => Op::Release { branch, epoch },
+            }
+            .into(),
+            10 if self.n[2].is_multiple_of(3) => HandOver { branch, epoch, to: self.node(3) }.into(),
+            10 => Detach { branch, epoch, clean: self.n[1].is_multiple_of(2) }.into(),
+            11 if self.n[1].is_multiple_of(3) => Release { branch, epoch }.into(),
             _ => {
                 let changes = [self.change(1), self.change(2)].into_iter().flatten().collect();
-                Op::Propose { branch, epoch, changes }
+                Propose { branch, epoch, changes }.into()
             }
         })
     }
@@ -276,13 +286,10 @@ impl CommandBuilder<'_> {
             20..=23 => {
                 let drive = drive_of(self.n[2] % NODES + 1);
                 let items = vec![PlaceItem { chunk, from: c.number, drive, replaces: member(3) }];
-                Op::Place { branch, epoch, items }
+                Place { branch, epoch, items }.into()
             }
-            _ => Op::Prune {
-                branch,
-                epoch,
-                items: vec![PruneItem { chunk, from: c.number, drive: member(2)? }],
-            },
+            _ => Prune { branch, epoch, items: vec![PruneItem { chunk, from: c.number, drive: member(2)? }] }
+                .into(),
         })
     }
 
@@ -292,7 +299,7 @@ impl CommandBuilder<'_> {
             self.state.volumes().iter().map(|(v, r)| (*v, r.branch)).collect();
         let (volume, branch) = *all.get(self.n[i] as usize % all.len().max(1))?;
         let name = format!("s{}", self.n[i] % 7);
-        Some(SnapshotItem { volume, branch, name, id: u128::from(self.n[i]) })
+        Some(SnapshotItem { volume, branch, name, id: SnapshotId(self.n[i].into()) })
     }
 
     fn snapshot(&self, kind: u8) -> Option<Op> {
@@ -306,7 +313,7 @@ impl CommandBuilder<'_> {
                 if kind == 33 {
                     items.extend(self.item(2));
                 }
-                Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
+                SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }.into()
             }
             34 | 35 => {
                 // Prefer a branch that is waiting for its session to seal.
@@ -314,11 +321,12 @@ impl CommandBuilder<'_> {
                     self.state.branches().iter().find(|(_, b)| b.sealing.is_some() && b.session.is_some());
                 let (branch, row) = sealing.map_or((branch, row), |(b, r)| (*b, r));
                 let generation = Generation(row.generation.0.saturating_sub(1 + u32::from(self.late)));
-                Op::Sealed { branch, epoch: Epoch(row.epoch.0.saturating_sub(self.n[3] / 900)), generation }
+                Sealed { branch, epoch: Epoch(row.epoch.0.saturating_sub(self.n[3] / 900)), generation }
+                    .into()
             }
             36 => {
                 let generation = Generation(row.generation.0.saturating_sub(1 + u32::from(self.late)));
-                Op::SealAbort { branch, generation }
+                SealAbort { branch, generation }.into()
             }
             37 => {
                 let (key, s) = chosen?;
@@ -326,16 +334,15 @@ impl CommandBuilder<'_> {
                 if self.n[2].is_multiple_of(3) {
                     let from = s.name.clone();
                     let to = format!("s{}", self.n[3] % 7);
-                    return Some(Op::SnapshotRename { branch, generation, from, to });
+                    return Some(SnapshotRename { branch, generation, from, to }.into());
                 }
-                Op::SnapshotDelete { branch, generation, name: s.name.clone() }
+                SnapshotDelete { branch, generation, name: s.name.clone() }.into()
             }
             _ => {
                 let all: Vec<_> = self.state.pending_retention_lists().collect();
                 let (drive, branch, index) = *all.get(self.n[1] as usize % all.len().max(1))?;
-                Op::RetentionListsAcked {
-                    lists: vec![(drive, branch, CommitIndex(index.0 - u64::from(self.late.min(1))))],
-                }
+                let index = CommitIndex(index.0 - u64::from(self.late.min(1)));
+                RetentionListsAcked { lists: vec![AckedList { drive, branch, index }] }.into()
             }
         })
     }
@@ -348,21 +355,20 @@ impl CommandBuilder<'_> {
                 let SnapshotItem { volume, branch, .. } = self.item(1)?;
                 let generation = self.state.branches().get(&branch)?.generation;
                 let name = self.n[3].is_multiple_of(3).then(|| format!("s{}", self.n[3] % 5));
-                Op::ForkPoint { volume, branch, generation, id: u128::from(self.n[2]), name }
+                ForkPoint { volume, branch, generation, id: SnapshotId(self.n[2].into()), name }.into()
             }
             41 if self.n[2].is_multiple_of(3) => {
                 let (branch, generation) = *chosen?.0;
-                Op::ForkPointDrop { branch, generation }
+                ForkPointDrop { branch, generation }.into()
             }
             41..=43 => {
                 let ((branch, generation), s) = *chosen?;
-                let branch = *branch;
-                let generation = *generation;
+                let parent = Some(ViewId { branch: *branch, generation: *generation });
                 let geometry = Geometry { size: s.size, chunk_shift: 24 };
                 let plan = self.plan(geometry.chunks());
                 let class = Class::default();
                 let name = format!("v{}", self.n[3] % 5);
-                Op::CloneCreate { branch, generation, name, size: s.size, class, plan }
+                VolumeCreate { name, geometry, class, plan, parent, ..Default::default() }.into()
             }
             _ => {
                 let ((branch, generation), s) = *chosen?;
@@ -373,7 +379,7 @@ impl CommandBuilder<'_> {
                 }
                 let geometry = Geometry { size: s.size, chunk_shift: 24 };
                 let plan = self.plan(geometry.chunks());
-                Op::Rollback {
+                Rollback {
                     volume: s.volume,
                     current_branch,
                     branch: *branch,
@@ -381,19 +387,20 @@ impl CommandBuilder<'_> {
                     plan,
                     safety: None,
                 }
+                .into()
             }
         })
     }
 
     /// Starts a shrink job, or builds a likely next command for a running one.
     fn shrink(&self) -> Option<Op> {
-        let running = self.state.jobs().iter().find_map(|(id, j)| match j.kind {
-            JobKind::Shrink { .. } if j.state == JobState::Running => Some((*id, j.branch)),
-            _ => None,
+        let running = self.state.pending_jobs().find_map(|row| {
+            let work: BranchJob = row.work.get()?;
+            matches!(work.branch_work, Some(BranchWork::Shrink(_))).then_some((row.id, work.branch))
         });
         let Some((job, branch)) = running else {
             let can_shrink = |b: &Branch| {
-                let detached = !b.parent_linked && b.guest().is_none() && b.phase == Phase::Ready;
+                let detached = !b.parent_linked && b.guest().is_none() && b.phase() == Phase::Ready;
                 detached && b.geometry.size > 1 << 20
             };
             let all: Vec<(BranchId, &Branch)> =
@@ -402,17 +409,19 @@ impl CommandBuilder<'_> {
             let volume = row.volume;
             let from = row.geometry.size;
             let to = (from / 1000 * u64::from(self.n[2]) / (1 << 20)).max(1) << 20;
-            return Some(Op::VolumeShrink { volume, branch, from, to, discard: self.n[3].is_multiple_of(2) });
+            return Some(
+                VolumeShrink { volume, branch, from, to, discard: self.n[3].is_multiple_of(2) }.into(),
+            );
         };
         let row = self.state.branches().get(&branch)?;
         let epoch = Epoch(row.epoch.0.saturating_sub(u32::from(self.late)));
         Some(match row.assigned {
-            _ if self.n[2].is_multiple_of(9) => Op::JobCancel { job },
+            _ if self.n[2].is_multiple_of(9) => JobCancel { job }.into(),
             _ if row.session.is_some() => {
                 let written = self.n[3].is_multiple_of(4).then_some(7);
-                Op::Shrunk { branch, epoch, job, written }
+                Shrunk { branch, epoch, job, written }.into()
             }
-            None => Op::Assign { branch, epoch: row.epoch, node: Some(self.node(1)) },
+            None => Assign { branch, epoch: row.epoch, node: Some(self.node(1)) }.into(),
             Some(node) => self.maintenance_attach(branch, node),
         })
     }
@@ -422,7 +431,7 @@ impl CommandBuilder<'_> {
         let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
         let volume = VolumeRef::Branch(branch);
         let kind = SessionKind::Maintenance;
-        Op::Attach { volume, node, process, kind, force: false, holder_unreachable: true, after: None }
+        Attach { volume, node, process, kind, force: false, holder_unreachable: true, after: None }.into()
     }
 
     /// Starts a flatten job on a clone, or builds a likely next command for a running one.
@@ -433,14 +442,14 @@ impl CommandBuilder<'_> {
         let job = self.state.running_job(branch);
         let epoch = Epoch(row.epoch.0.saturating_sub(u32::from(self.late)));
         Some(match job {
-            _ if self.n[2].is_multiple_of(9) => Op::JobCancel { job: JobId(self.state.header().last_job) },
+            _ if self.n[2].is_multiple_of(9) => JobCancel { job: JobId(self.state.header().last_job) }.into(),
             None if self.n[2].is_multiple_of(9) => {
-                Op::DetachParent { branch, epoch, job: JobId(self.state.header().last_job) }
+                DetachParent { branch, epoch, job: JobId(self.state.header().last_job) }.into()
             }
-            None => Op::Flatten { volume: row.volume, branch },
-            Some(job) if row.session.is_some() => Op::DetachParent { branch, epoch, job },
+            None => Flatten { volume: row.volume, branch }.into(),
+            Some(job) if row.session.is_some() => DetachParent { branch, epoch, job }.into(),
             Some(_) => match row.assigned {
-                None => Op::Assign { branch, epoch: row.epoch, node: Some(self.node(1)) },
+                None => Assign { branch, epoch: row.epoch, node: Some(self.node(1)) }.into(),
                 Some(node) => self.maintenance_attach(branch, node),
             },
         })
@@ -454,12 +463,13 @@ impl CommandBuilder<'_> {
         let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
         let row = self.state.drives().get(&drive);
         match kind {
-            26 => Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat },
-            27 | 28 => Op::NodeUp {
+            26 => NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat.into() }.into(),
+            27 | 28 => NodeUp {
                 node,
                 expected_changes,
                 process: ProcessNumber(process.0 + u64::from(self.n[1] % 2)),
-            },
+            }
+            .into(),
             29 => {
                 let mut mounts = row.map(|d| d.mounts.clone()).unwrap_or_default();
                 mounts.truncate(mounts.len() - mounts.len().min(self.late.into()));
@@ -471,7 +481,7 @@ impl CommandBuilder<'_> {
                         incarnation: Incarnation(u64::from(self.n[3] % 50 + i)),
                     })
                     .collect();
-                Op::DriveMounted {
+                DriveMounted {
                     node,
                     drive,
                     mounts,
@@ -480,9 +490,12 @@ impl CommandBuilder<'_> {
                     orphans,
                     unknown: self.n[3] % 3,
                 }
+                .into()
             }
-            30 => Op::DriveRetire { drive, retire: self.n[1].is_multiple_of(4) },
-            _ => Op::ReplicasDeleted { drive, replicas: self.state.garbage(drive, self.n[1] as usize % 9) },
+            30 => DriveRetire { drive, retire: self.n[1].is_multiple_of(4) }.into(),
+            _ => {
+                ReplicasDeleted { drive, replicas: self.state.garbage(drive, self.n[1] as usize % 9) }.into()
+            }
         }
     }
 }
@@ -514,22 +527,20 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
             "{key:?}: a change must raise the number"
         );
         let added = !in_sync.is_subset(old_in_sync);
-        match op {
-            Op::Created { .. } => {
-                assert!(
-                    !added || *old_number == ConfigNumber(0),
-                    "{key:?}: only an uncreated chunk may gain in-sync members"
-                )
-            }
-            Op::Propose { branch, epoch, .. } => {
-                let row = before.branches().get(branch);
-                let current = row.is_some_and(|r| r.epoch == *epoch && r.session.is_some());
-                assert!(
-                    !changed || (current && key.0 == *branch),
-                    "{key:?}: only the current session may change it"
-                );
-            }
-            _ => assert!(!added, "{key:?}: {op:?} must not add in-sync members"),
+        if op.is::<Created>() {
+            assert!(
+                !added || *old_number == ConfigNumber(0),
+                "{key:?}: only an uncreated chunk may gain in-sync members"
+            );
+        } else if let Some(Propose { branch, epoch, .. }) = op.get() {
+            let row = before.branches().get(branch);
+            let current = row.is_some_and(|r| r.epoch == *epoch && r.session.is_some());
+            assert!(
+                !changed || (current && key.0 == *branch),
+                "{key:?}: only the current session may change it"
+            );
+        } else {
+            assert!(!added, "{key:?}: {op:?} must not add in-sync members");
         }
     }
     for (branch, row) in after.branches() {
@@ -539,14 +550,13 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
             assert!(row.unsealed >= old.unsealed, "{branch}: sealed generations stay sealed");
             check_sealing(op, *branch, old, row);
             let session = |epoch: Epoch| old.epoch == epoch && old.session.is_some();
-            let by =
-                matches!(op, Op::DetachParent { branch: b, epoch, .. } if b == branch && session(*epoch));
+            let by = op.get::<DetachParent>().is_some_and(|op| op.branch == *branch && session(op.epoch));
             assert!(
                 row.parent_linked == old.parent_linked || by,
                 "{branch}: only its session may detach it from the parent"
             );
             assert_eq!(row.parent, old.parent, "{branch}: the parent never changes");
-            let by = matches!(op, Op::Shrunk { branch: b, epoch, .. } if b == branch && session(*epoch));
+            let by = op.get::<Shrunk>().is_some_and(|op| op.branch == *branch && session(op.epoch));
             assert!(row.geometry.size >= old.geometry.size || by, "{branch}: only its session may shrink it");
             assert!(!by || row.guest().is_none(), "{branch}: shrunk while a guest is attached");
         }
@@ -560,27 +570,25 @@ fn check_snapshots(op: &Op, before: &MetaState, after: &MetaState) {
         let old = before.snapshots().get(key);
         assert!(old.is_none_or(|o| o.id == s.id), "{key:?}: a generation is used once");
         assert!(
-            old.is_some()
-                || matches!(op, Op::SnapshotCreate { .. } | Op::ForkPoint { .. } | Op::PolicyRun { .. }),
+            old.is_some() || op.is::<SnapshotCreate>() || op.is::<ForkPoint>() || op.is::<PolicyRun>(),
             "{key:?}: {op:?} must not create a snapshot"
         );
-        let was_sealed = old.is_some_and(|o| o.state == SnapshotState::Sealed);
-        assert!(!was_sealed || s.state == SnapshotState::Sealed, "{key:?}: a sealed snapshot stays sealed");
+        let was_sealed = old.is_some_and(|o| o.state() == SnapshotState::Sealed);
+        assert!(!was_sealed || s.state() == SnapshotState::Sealed, "{key:?}: a sealed snapshot stays sealed");
     }
+    // Sealing a newer snapshot of the policy applies its retention rules.
+    let applies_retention =
+        op.is::<Sealed>() || op.is::<Detach>() || op.is::<HandOver>() || op.is::<PolicyRun>();
+    let cloned = op.get::<VolumeCreate>().and_then(|op| op.parent).map(ViewId::key);
+    let used_fork_point = op.get::<ForkPointDrop>().map(|op| (op.branch, op.generation)).or(cloned);
     for (key, s) in before.snapshots().iter().filter(|(k, _)| !after.snapshots().contains_key(*k)) {
-        let ordered = match op {
-            Op::SnapshotDelete { branch, generation, .. } => *key == (*branch, *generation),
-            Op::VolumeDelete { volume, .. } | Op::VolumePurge { volume, .. } => s.volume == *volume,
-            Op::SealAbort { .. } => s.state == SnapshotState::Sealing,
-            // Sealing a newer snapshot of the policy applies its retention rules.
-            Op::Sealed { .. } | Op::Detach { .. } | Op::HandOver { .. } | Op::PolicyRun { .. } => {
-                s.policy.is_some() && s.state == SnapshotState::Sealed && s.protect_until_ms == 0
-            }
-            Op::ForkPointDrop { branch, generation } | Op::CloneCreate { branch, generation, .. } => {
-                s.hidden && *key == (*branch, *generation)
-            }
-            _ => false,
-        };
+        let expires = s.policy.is_some() && s.state() == SnapshotState::Sealed && s.protect_until_ms == 0;
+        let ordered = op.get::<SnapshotDelete>().is_some_and(|op| *key == (op.branch, op.generation))
+            || op.get::<VolumeDelete>().is_some_and(|op| op.volume == s.volume)
+            || op.get::<VolumePurge>().is_some_and(|op| op.volume == s.volume)
+            || (op.is::<SealAbort>() && s.state() == SnapshotState::Sealing)
+            || (expires && applies_retention)
+            || (s.is_hidden() && used_fork_point == Some(*key));
         assert!(ordered, "{key:?}: unexpectedly deleted by {op:?}");
     }
 }
@@ -591,15 +599,12 @@ fn check_sealing(op: &Op, branch: BranchId, old: &Branch, new: &Branch) {
         return;
     }
     let current = |epoch: Epoch| old.epoch == epoch && old.session.is_some();
-    let drained = match op {
-        Op::Detach { epoch, clean, .. } => *clean && current(*epoch),
-        Op::HandOver { epoch, .. } => current(*epoch),
-        Op::Sealed { epoch, .. } => current(*epoch) && old.sealing.is_some(),
-        Op::SnapshotCreate { .. } | Op::ForkPoint { .. } | Op::Rollback { .. } | Op::PolicyRun { .. } => {
-            old.clean && old.session.is_none()
-        }
-        _ => false,
-    };
+    let starts_seal =
+        op.is::<SnapshotCreate>() || op.is::<ForkPoint>() || op.is::<Rollback>() || op.is::<PolicyRun>();
+    let drained = op.get::<Detach>().is_some_and(|op| op.clean && current(op.epoch))
+        || op.get::<HandOver>().is_some_and(|op| current(op.epoch))
+        || op.get::<Sealed>().is_some_and(|op| current(op.epoch) && old.sealing.is_some())
+        || (starts_seal && old.clean && old.session.is_none());
     // A member of a snapshot group may have drained in an earlier command.
     let before = old.sealing.is_some_and(|s| s.drained);
     assert!(drained || before, "{branch}: sealed by {op:?}");
@@ -613,6 +618,8 @@ fn is_same_response(first: &Response, second: &Response) -> bool {
             (a.epoch, a.clean, a.branch, a.kind) == (b.epoch, b.clean, b.branch, b.kind)
         }
         (Response::Node(MetaResponse::Attached(_)), Response::Node(MetaResponse::Refused(_))) => true,
+        // The cache keeps the code and the texts of a refusal, but not its variant.
+        (Response::Admin(Err(a)), Response::Admin(Err(b))) => a.failure() == b.failure(),
         (a, b) => a == b,
     }
 }
@@ -655,7 +662,7 @@ fn random_histories_cover_the_important_events() {
     for _ in 0..300 {
         let steps = prop::collection::vec(step(), 60..80).new_tree(&mut runner).expect("a history").current();
         for e in run_history(steps).state.events().values() {
-            *counts.entry(schema::v1::EventKind::from(&e.kind).to_string()).or_default() += 1;
+            *counts.entry(e.kind().to_string()).or_default() += 1;
         }
     }
     let wanted = [

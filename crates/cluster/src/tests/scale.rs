@@ -3,10 +3,11 @@
 //! The measurements of `docs/scale.md` are in `examples/scale`.
 
 use crate::core::placement::planner::placement::{Candidate, Placer};
+use crate::stored::{Assign, Class, Detach, VolumeCreate};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{attach_policy_request, policy_request};
 use crate::testing::{World, created_op, drive_of};
-use crate::{Class, Command, MetaState, Op};
+use crate::{Command, MetaState, Op};
 use proto::control::{MetaResponse, SessionKind};
 use proto::{BranchId, Geometry, LogIndex, NodeId, Span};
 
@@ -27,9 +28,9 @@ struct RowCounter {
 }
 
 impl RowCounter {
-    fn apply(&mut self, op: Op) -> crate::Response {
+    fn apply(&mut self, op: impl Into<Op>) -> crate::Response {
         self.index += 1;
-        let command = Command { at_ms: 1, uptime_ms: 0, request: None, caller: None, op };
+        let command = Command { at_ms: 1, uptime_ms: 0, request: None, caller: None, op: op.into() };
         let outcome = self.state.apply(LogIndex(self.index), &command);
         self.changes +=
             outcome.changes.iter().map(|c| c.value.as_ref().map_or(0, |v| v.len())).sum::<usize>();
@@ -39,18 +40,18 @@ impl RowCounter {
     /// Creates a volume with all the commands that this takes, from `VolumeCreate` to the final detach.
     fn volume(&mut self, name: String, placer: &mut Placer, geometry: Geometry) {
         let plan = placer.plan(3, geometry.chunks(), 1 << geometry.chunk_shift, None).expect("enough nodes");
-        self.apply(Op::VolumeCreate { name, geometry, class: Class::default(), plan });
+        self.apply(VolumeCreate { name, geometry, class: Class::default(), plan, ..Default::default() });
         let branch = BranchId(self.state.header().last_branch);
         let epoch = self.state.branches()[&branch].epoch;
-        self.apply(Op::Assign { branch, epoch, node: Some(NodeId(1)) });
+        self.apply(Assign { branch, epoch, node: Some(NodeId(1)) });
         let attach = crate::testing::attach_op(branch, 1, SessionKind::Maintenance);
         let crate::Response::Node(MetaResponse::Attached(a)) = self.apply(attach) else {
             panic!("not attached")
         };
         let placement = a.placement.expect("a new volume has a pending placement");
         self.apply(created_op(branch, a.epoch, placement));
-        self.apply(Op::Assign { branch, epoch: a.epoch, node: None });
-        self.apply(Op::Detach { branch, epoch: a.epoch, clean: true });
+        self.apply(Assign { branch, epoch: a.epoch, node: None });
+        self.apply(Detach { branch, epoch: a.epoch, clean: true });
     }
 }
 

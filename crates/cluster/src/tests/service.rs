@@ -1,11 +1,13 @@
 //! The core of the leader service: liveness, watch streams, the planner's repairs, and status reports.
 
-use crate::testing::DONE;
+use crate::stored::Balance;
+use crate::stored::setting_set::Setting;
 use crate::testing::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, drive};
 use crate::testing::requests::{
     create_request, drain_node_request, remove_node_request, resize_request, setting_request,
 };
-use crate::{AdminRefusal, Inputs, Op, Request, Service, ServiceEffect, ServiceEvent, Setting, Token};
+use crate::testing::{done, message_of};
+use crate::{AdminRefusal, Inputs, Request, Service, ServiceEffect, ServiceEvent, Token};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{DriveId, Epoch, NodeId, Span, Time};
@@ -393,7 +395,7 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
     fleet.kill(n);
     fleet.run(Span::secs(4));
     let removed = fleet.admin(remove_node_request(&format!("node-{n}")));
-    assert_eq!(removed, DONE);
+    assert_eq!(removed, done());
 }
 
 #[test]
@@ -435,7 +437,7 @@ fn a_volume_grows_while_detached() {
     let (mut fleet, branch) = Fleet::with_volume(5, 100);
     let grow = |mib: u64| resize_request("v", mib << 20);
     assert_eq!(fleet.admin(grow(50)).unwrap_err().code(), ErrorCode::WOULD_SHRINK);
-    assert_eq!(fleet.admin(grow(300)), DONE);
+    assert_eq!(message_of(rpc::ResizeVolume, fleet.admin(grow(300))).job, None);
     fleet.until("ready", 10, |fleet| fleet.has_reached("v", WaitFor::Ready));
     assert_eq!(fleet.state.chunks(branch).unwrap().count(), 19);
     fleet.settle(10);
@@ -448,7 +450,7 @@ fn growth_of_an_attached_volume_is_resent_until_the_session_knows() {
     let epoch = fleet.state.branches()[&branch].epoch;
     fleet.updates_lost = true;
     let grow = resize_request("v", 300 << 20);
-    assert_eq!(fleet.admin(grow), DONE);
+    assert_eq!(message_of(rpc::ResizeVolume, fleet.admin(grow)).job, None);
     fleet.run(Span::secs(3));
     assert!(!fleet.has_reached("v", WaitFor::Ready), "the notification was lost");
     fleet.updates_lost = false;
@@ -569,7 +571,7 @@ fn a_follower_decides_nothing() {
     let request = Box::new(Request::new(rpc::ListNodes, Default::default()));
     let response = handle(ServiceEvent::Call { token, request, dry_run: None, inputs: Inputs::default() });
     assert_eq!(response, Some(ServiceEffect::RespondToAdmin { token, response: None }));
-    let response = handle(ServiceEvent::Submit { token, id: None, dry_run: None, op: Op::Balance });
+    let response = handle(ServiceEvent::Submit { token, id: None, dry_run: None, op: Balance {}.into() });
     assert_eq!(response, Some(ServiceEffect::RespondToAdmin { token, response: None }));
     assert_eq!(handle(ServiceEvent::StateChanged), None);
     assert_eq!(follower.next_wake(), Time::NEVER);

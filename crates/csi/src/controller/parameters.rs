@@ -5,7 +5,8 @@ use crate::{Result, v1};
 use api::v1 as meta;
 use proto::limits::{COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX};
 use proto::names::project_of;
-use schema::properties::{Owner, Property};
+use schema::properties::Property;
+use schema::rows::Owner;
 use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
 

@@ -4,7 +4,6 @@
 //! default.
 
 use api::v1::ErrorDetail;
-use errors::ErrorCode;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -158,14 +157,14 @@ impl Device {
 #[expect(missing_docs, reason = "the fields are those of `ErrorDetail`")]
 pub enum Problem {
     /// blockd refused to open the volume.
-    Refused { code: ErrorCode, exit_code: u32, message: String, cause: String, fix: String },
+    Refused { code: u32, exit_code: u32, message: String, cause: String, fix: String },
     /// Anything else.
     Other(String),
 }
 
 impl From<ErrorDetail> for Problem {
     fn from(ErrorDetail { code, exit_code, message, cause, fix, .. }: ErrorDetail) -> Problem {
-        Problem::Refused { code: ErrorCode::received(code), exit_code, message, cause, fix }
+        Problem::Refused { code, exit_code, message, cause, fix }
     }
 }
 

@@ -5,9 +5,8 @@
 
 use api::pki::{Authority, Certificate, Identity, Key, Subject};
 use cluster::MetaState;
-use cluster::features::access::login::Logins;
-use cluster::features::access::web::Web;
-use cluster::features::access::{self, Access, StoredAuthority};
+use cluster::features::access;
+use cluster::stored::{IdRange, StoredAuthority};
 use proto::{ClusterId, NodeId};
 use schema::roles::Rights;
 use std::collections::BTreeMap;
@@ -28,14 +27,12 @@ pub enum Standing {
 /// The authorities and the holders of certificates, as of the last applied command.
 #[derive(Default)]
 pub struct Roster {
-    pub access: Access,
-    pub web: Web,
-    pub logins: Logins,
+    pub access: access::Tables,
     /// The name and the key ID of each node.
     pub nodes: BTreeMap<NodeId, (String, u128)>,
     pub cluster: Option<ClusterId>,
-    /// The ranges of node IDs that were issued after a restored backup. They exclude their start.
-    lost_nodes: Vec<(u32, u32)>,
+    /// The ranges of node IDs that were issued after a restored backup.
+    lost_nodes: Vec<IdRange>,
     /// The parsed authorities, starting with the one that issues the daemons' certificates.
     authorities: Vec<Authority>,
 }
@@ -57,9 +54,11 @@ impl Roster {
         authorities.sort_by_key(|authority| Some(*authority) != access.signing_authority());
         Roster {
             access: access.clone(),
-            web: access::web(state).clone(),
-            logins: access::web(state).logins.clone().unwrap_or_default(),
-            nodes: state.nodes().iter().map(|(id, node)| (*id, (node.name.clone(), node.identity))).collect(),
+            nodes: state
+                .nodes()
+                .iter()
+                .map(|(id, node)| (*id, (node.name.clone(), node.identity.0)))
+                .collect(),
             cluster: state.header().cluster.as_ref().map(|cluster| cluster.id),
             lost_nodes: state.recovery().iter().flat_map(|r| &r.lost_ids).map(|lost| lost.nodes).collect(),
             authorities: authorities.into_iter().filter_map(parse).collect(),
@@ -68,31 +67,30 @@ impl Roster {
 
     /// Returns the name and the current rights of the user whose sessions have this stamp.
     pub fn login(&self, stamp: &[u8]) -> Option<(&String, Rights)> {
-        let name = self.logins.stamped(stamp)?;
+        let name = self.access.stamped(stamp)?;
         Some((name, self.access.users().get(name)?.role.clone()))
     }
 
     /// Returns the names of a user's API tokens.
     pub fn tokens_of(&self, user: &str) -> Vec<String> {
-        let own = self
-            .web
-            .tokens
-            .iter()
-            .filter(|(_, token)| self.logins.owners.get(&token.hash).is_some_and(|owner| owner == user));
+        let own = self.access.api_tokens().iter().filter(|(_, token)| token.owner.as_deref() == Some(user));
         own.map(|(name, _)| name.clone()).collect()
     }
 
     pub fn standing(&self, subject: &Subject, key: u128) -> Standing {
         let (good, revoked) = match subject {
             Subject::Node(id) => {
-                let lost = || self.lost_nodes.iter().any(|(after, last)| *after < id.0 && id.0 <= *last);
+                let number = u64::from(id.0);
+                let lost = || self.lost_nodes.iter().any(|ids| ids.after < number && number <= ids.last);
                 (self.nodes.get(id).map_or_else(lost, |node| node.1 == key), self.access.is_removed_node(*id))
             }
             Subject::Metad(id) => (
-                self.access.metads().get(id).is_some_and(|m| m.key == key),
+                self.access.metads().get(id).is_some_and(|m| m.key.0 == key),
                 self.access.is_removed_metad(key),
             ),
-            Subject::User(name) => (self.access.users().get(name).is_some_and(|user| user.key == key), false),
+            Subject::User(name) => {
+                (self.access.users().get(name).is_some_and(|user| user.key.0 == key), false)
+            }
         };
         match (good, revoked) {
             (_, true) => Standing::Revoked,

@@ -10,7 +10,6 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -51,8 +50,8 @@ impl Mirror {
         loop {
             tokio::time::sleep(platform::until_tick(INTERVAL)).await;
             let read = driver.read(move |state| {
-                let newer = state.audit_log().records.range(copied.saturating_add(1)..);
-                Vec::from_iter(newer.take(BATCH).map(|(_, record)| record.clone()))
+                let newer = state.audit_records().range(copied.saturating_add(1)..);
+                Vec::from_iter(newer.take(BATCH).map(|(_, record)| Record::from(record.clone())))
             });
             let Ok(records) = read.await else { return };
             let (Some(last), mirror) = (records.last().map(|record| record.number), self.clone()) else {
@@ -73,7 +72,7 @@ impl Mirror {
         }
     }
 
-    fn copy(&self, records: &[Arc<Record>], last: u64) -> io::Result<()> {
+    fn copy(&self, records: &[Record], last: u64) -> io::Result<()> {
         match &self.file {
             Some(path) => append(path, records)?,
             None => records
@@ -85,12 +84,12 @@ impl Mirror {
 }
 
 /// Appends the records that the file lacks. It is opened each time, so that logrotate can rename it.
-fn append(path: &Path, records: &[Arc<Record>]) -> io::Result<()> {
+fn append(path: &Path, records: &[Record]) -> io::Result<()> {
     let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
     // An earlier attempt may have failed halfway, or before it stored the cursor.
     let (last, partial) = tail(&file)?;
     let present =
-        records.iter().position(|record| Some(&**record) == last.as_ref()).map_or(0, |index| index + 1);
+        records.iter().position(|record| Some(record) == last.as_ref()).map_or(0, |index| index + 1);
     let text: String = records[present..].iter().map(|record| record.to_json() + "\n").collect();
     file.write_all(text.as_bytes().strip_prefix(&partial[..]).unwrap_or(text.as_bytes()))?;
     file.sync_data()
@@ -115,7 +114,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut head = schema::audit::Head::default();
         let path = dir.path().join("audit.jsonl");
-        let records = [(); 3].map(|()| Arc::new(head.append(schema::audit::Entry::default())));
+        let records = [(); 3].map(|()| head.append(schema::audit::Entry::default()));
         let whole: String = records.iter().map(|record| record.to_json() + "\n").collect();
         let line = whole.len() / 3;
         for written in [0, 7, line - 1, line, line + 7, whole.len()] {

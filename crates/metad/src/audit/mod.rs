@@ -15,8 +15,8 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
 use api::v1::{self, AuditRecord};
-use cluster::Op;
-use schema::audit::{Entry, Record};
+use cluster::stored::AuditAppend;
+use schema::audit::Record;
 use schema::rpc;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -50,7 +50,7 @@ async fn deliver(members: &Members) {
     }
 }
 
-fn matches(filter: &v1::ListAuditRequest, entry: &Entry) -> bool {
+fn matches(filter: &v1::ListAuditRequest, entry: &AuditRecord) -> bool {
     // What follows an `@` is the host of a caller, or a snapshot of a volume.
     let names = |name: &str, wanted: &str| {
         name.strip_prefix(wanted).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
@@ -70,23 +70,39 @@ pub fn register(routes: &mut Routes) {
     routes.unary(rpc::RecordAudit, append);
 }
 
+/// The number of records that one read of the state examines.
+const LIST_BATCH: u64 = 1000;
+
 async fn list(metad: ClusterRpc, filter: v1::ListAuditRequest) -> Result<v1::AuditLog, Status> {
     metad.leadership.confirm().await?;
     let after = filter.after.saturating_add(1);
-    let read = metad.driver.read(move |state| {
-        let log = state.audit_log();
-        (log.head, Vec::from_iter(log.records.range(after..).map(|(_, record)| record.clone())))
-    });
-    let (head, mut records) = read.await?;
-    records.retain(|record| matches(&filter, &record.entry));
-    let surplus = filter.limit.map_or(0, |limit| records.len().saturating_sub(limit as usize));
-    let records = records[surplus..].iter().map(|record| AuditRecord::from(&**record)).collect();
+    let limit = filter.limit.map_or(usize::MAX, |limit| limit as usize);
+    let head = metad.driver.read(|state| state.audit_head()).await?;
+    let mut records = Vec::new();
+    let mut newest = head.length;
+    // The driver serves no node during a read, so the log is searched in batches, from its end.
+    while newest >= after && records.len() < limit {
+        let oldest = newest.saturating_sub(LIST_BATCH - 1).max(after);
+        let missing = limit - records.len();
+        let filter = filter.clone();
+        let read = metad.driver.read(move |state| {
+            let log = state.audit_records();
+            let batch = log.range(oldest..=newest).rev().map(|(_, record)| record);
+            let wanted = batch.filter(|record| matches(&filter, record)).take(missing);
+            let next = log.range(..oldest).next_back().map_or(0, |(number, _)| *number);
+            (Vec::from_iter(wanted.cloned()), next)
+        });
+        let (found, next) = read.await?;
+        records.extend(found);
+        newest = next;
+    }
+    records.reverse();
     let suppressed = metad.driver.recorder.pending().limiter.suppressed();
     Ok(v1::AuditLog { records, head: head.to_string(), suppressed })
 }
 
 async fn append(metad: ClusterRpc, request: v1::RecordAuditRequest) -> Result<v1::Done, Status> {
     let entry = Record::from(request.record.unwrap_or_default()).entry.sanitized();
-    metad.members.submit(&request.request_id, Op::AuditAppend(Box::new(entry))).await?;
+    metad.members.submit(&request.request_id, AuditAppend { entry: entry.into() }.into()).await?;
     Ok(v1::Done {})
 }

@@ -12,7 +12,8 @@ use api::v1::CheckApiTokenResponse;
 use client::control::{Control, DEFAULT_TIMEOUT};
 use platform::locked;
 use platform::metrics::{Page, Value};
-use schema::access::login;
+use schema::rows;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
@@ -33,13 +34,13 @@ impl LocalMetad for Members {
         is_informed.then(|| settings::check_token(&self.driver.roster(), hash))
     }
 
-    fn logins(&self) -> Option<login::Logins> {
+    fn logins(&self) -> Option<BTreeMap<String, rows::Account>> {
         let is_informed = self.is_voter() && self.leadership.state_age() < api::tokens::OUTAGE_GRACE;
-        is_informed.then(|| self.driver.roster().logins.clone())
+        is_informed.then(|| self.driver.roster().access.accounts().clone())
     }
 
-    fn site(&self) -> Option<login::Site> {
-        self.is_voter().then(|| self.driver.roster().logins.site.clone())
+    fn site(&self) -> Option<rows::Site> {
+        self.is_voter().then(|| self.driver.roster().access.site().clone())
     }
 
     fn audit(&self, record: api::v1::AuditRecord) {

@@ -1,7 +1,7 @@
 //! metad's share of monitoring. The crate `web` contains the logic.
 //!
 //! - [`Observer`] is the leader's part. It receives the nodes' reports, and takes the samples.
-//! - `backups` evaluates the records of the backup daemons.
+//! - `backups` evaluates the state of the backup daemons.
 //! - [`http`] is the thread that every metad runs for the history, the alerts and the dashboard.
 
 mod backups;
@@ -12,8 +12,8 @@ pub use crate::features::volumes::space::{Space, Usage};
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
 use platform::locked;
 use proto::NodeId;
-use schema::alerts::AlertTarget;
 use schema::backups::health::Progress;
+use schema::rows::AlertTarget;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -13,7 +13,8 @@
 use super::database_file::DatabaseFile;
 use super::encoding::{self, DecodeError};
 use super::types::{LogId, StoredMembership, Vote};
-use cluster::{KeyChange, Row, Table};
+use cluster::core::tables::LoadError;
+use cluster::{KeyChange, MetaState, Row};
 use platform::state_format::{REMEDY, STATE_FORMAT};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use std::ops::RangeBounds;
@@ -27,7 +28,7 @@ use tokio::sync::oneshot;
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 /// Single values, under the keys below.
 const METADATA: TableDefinition<&str, &[u8]> = TableDefinition::new("marks");
-/// The replicated state. A key is the number of the `cluster::Table` followed by the row's key.
+/// The replicated state. [`row_key`] defines its keys.
 const STATE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("state");
 
 const VOTE: &str = "vote";
@@ -55,8 +56,10 @@ pub enum DatabaseError {
     Redb(Box<redb::Error>),
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    #[error("the database has a row in unknown table {0}; it was written by a newer metad")]
-    UnknownTable(u8),
+    #[error("the metadata has a row in the unknown table {0:?}; install the release that wrote it")]
+    UnknownTable(String),
+    #[error(transparent)]
+    Level(LoadError),
     #[error(
         "the metadata database {path} has format {found}, but this metad reads format {FORMAT}. {REMEDY}"
     )]
@@ -261,11 +264,11 @@ impl Db {
         let applied = self.rows::<DatabaseError>(
             |_| Ok(()),
             |key, value| {
-                rows.push(to_row(key, value)?);
+                rows.push((key.to_vec(), Arc::from(value)));
                 Ok(())
             },
         )?;
-        Ok((rows, applied))
+        Ok((to_rows(rows)?, applied))
     }
 }
 
@@ -299,16 +302,30 @@ fn applied_in(tx: &redb::ReadTransaction) -> Result<Applied, DatabaseError> {
     })
 }
 
-/// Decodes a row from its representation in the database and in snapshots.
-pub fn to_row(key: &[u8], value: &[u8]) -> Result<Row, DatabaseError> {
-    let (&number, key) = key.split_first().ok_or(DatabaseError::UnknownTable(0))?;
-    let table = Table::from_number(number).ok_or(DatabaseError::UnknownTable(number))?;
-    Ok(Row { table, key: key.to_vec(), value: value.into() })
+/// Converts the keys and values of the database or of a snapshot into rows. Fails if a table is unknown.
+pub fn to_rows(stored: Vec<(Vec<u8>, Arc<[u8]>)>) -> Result<Vec<Row>, DatabaseError> {
+    let mut rows = Vec::with_capacity(stored.len());
+    let mut unknown = None;
+    for (key, value) in stored {
+        let mut parts = key.splitn(2, |byte| *byte == 0);
+        let name = parts.next().unwrap_or_default();
+        let table = MetaState::table_names().iter().copied().find(|table| table.as_bytes() == name);
+        match table.zip(parts.next()) {
+            Some((table, key)) => rows.push(Row { table, key: key.to_vec(), value }),
+            None => unknown = Some(String::from_utf8_lossy(name).into_owned()),
+        }
+    }
+    let Some(name) = unknown else { return Ok(rows) };
+    // The likely cause is a later release, and only the feature level tells the administrator which one to install.
+    match MetaState::load(rows) {
+        Err(error @ LoadError::Level(_)) => Err(DatabaseError::Level(error)),
+        _ => Err(DatabaseError::UnknownTable(name)),
+    }
 }
 
-/// Builds the stored key of a row.
-pub fn row_key(table: Table, key: &[u8]) -> Vec<u8> {
-    [&[table as u8], key].concat()
+/// Builds the stored key of a row: the name of its table, a zero byte, and its own key, which may be empty.
+pub fn row_key(table: &str, key: &[u8]) -> Vec<u8> {
+    [table.as_bytes(), b"\0".as_slice(), key].concat()
 }
 
 /// The body of the writer thread.
@@ -413,6 +430,45 @@ fn put_applied(metadata: &mut redb::Table<'_, &str, &[u8]>, applied: &Applied) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use cluster::stored::Header;
+    use prost::Message;
+    use proto::compat::{FeatureLevel, SUPPORTED};
+
+    #[test]
+    fn a_key_may_be_empty_or_contain_zeros() {
+        for key in [vec![], vec![0, 7, 0]] {
+            let row = Row { table: "core.events", key, value: vec![1].into() };
+            let stored = vec![(row_key(row.table, &row.key), row.value.clone())];
+            assert_eq!(to_rows(stored).unwrap(), [row]);
+        }
+    }
+
+    #[test]
+    fn an_unknown_table_is_an_error_that_names_an_unsupported_level() {
+        let error_at = |level| {
+            let header = Header { level: Some(level), ..Header::default() };
+            let stored = vec![
+                (row_key("added.later", &[1]), vec![1].into()),
+                (row_key("core.header", &[]), header.encode_to_vec().into()),
+            ];
+            to_rows(stored).unwrap_err()
+        };
+        assert!(
+            matches!(error_at(SUPPORTED.max), DatabaseError::UnknownTable(name) if name == "added.later")
+        );
+        assert!(matches!(error_at(FeatureLevel(SUPPORTED.max.0 + 1)), DatabaseError::Level(_)));
+    }
+
+    /// Removes the texts of the events, which each release words by itself.
+    fn without_wording(state: &MetaState) -> MetaState {
+        let mut rows = Vec::from_iter(state.rows());
+        for row in rows.iter_mut().filter(|row| row.table == "core.events") {
+            let mut event = api::v1::Event::decode(&*row.value).unwrap();
+            event.text.clear();
+            row.value = event.encode_to_vec().into();
+        }
+        MetaState::load(rows).unwrap()
+    }
 
     /// Metads of different releases apply the same log, so a released command must keep its effect too.
     #[test]
@@ -422,13 +478,13 @@ mod tests {
             fixtures::unpack(&archive, dir.path());
             let db = Db::open(&dir.path().join("metad.redb")).unwrap();
             let (rows, applied) = db.load().unwrap();
-            let stored = cluster::MetaState::load(rows).unwrap();
+            let stored = MetaState::load(rows).unwrap();
             assert!(stored.volume_named("v").is_some() && db.vote().unwrap().is_some());
             // A cluster begins with a Raft snapshot, and its log continues from there.
             let snapshots = crate::raft::snapshot::Snapshots::open(&dir.path().join("snapshots")).unwrap();
             let (start, rows) =
                 crate::raft::snapshot::read(&snapshots.current().unwrap().unwrap().1).unwrap();
-            let mut replayed = cluster::MetaState::load(rows).unwrap();
+            let mut replayed = MetaState::load(rows).unwrap();
             assert!(replayed.volumes().is_empty());
             for entry in db
                 .log(start.last_log_id.unwrap().index + 1..=applied.last.unwrap().index, usize::MAX)
@@ -442,7 +498,8 @@ mod tests {
                     _ => drop(replayed.skip_entry(index)),
                 }
             }
-            assert_eq!(replayed, stored, "{}", archive.display());
+            replayed.check();
+            assert_eq!(without_wording(&replayed), without_wording(&stored), "{}", archive.display());
         }
     }
 
@@ -461,7 +518,7 @@ mod tests {
     fn an_idle_minute_of_48_volumes_writes_little_at_any_age() {
         let apply = |generations: std::ops::Range<u32>| {
             let row = |branch: u64, generation: u32| KeyChange {
-                table: Table::Snapshots,
+                table: "core.snapshots",
                 key: [branch.to_be_bytes().as_slice(), &generation.to_be_bytes()].concat(),
                 value: Some(vec![7; 80].into()),
             };

@@ -10,10 +10,10 @@
 //!
 //! 1. The 15-byte magic, and one byte for the format.
 //! 2. The length (`u32`) and the bytes of the encoded snapshot metadata.
-//! 3. For each row, the key length (`u32`), the value length (`u32`), the key and the value.
+//! 3. For each row, the key length (`u32`), the value length (`u32`), the key and the value. [`row_key`] defines the key.
 //! 4. The end marker, the number of rows (`u64`), and the CRC-32C of all preceding bytes.
 
-use super::database::{Applied, DatabaseError, Db, row_key, to_row};
+use super::database::{Applied, DatabaseError, Db, row_key, to_rows};
 use super::encoding::{self, DecodeError};
 use super::types::SnapshotMeta;
 use cluster::Row;
@@ -34,7 +34,7 @@ const PART: &str = ".part";
 const CHUNK_BYTES: usize = 1 << 20;
 /// The end marker, which takes the place of a key length.
 const END: u32 = u32::MAX;
-/// Sanity limit for key lengths in bytes. Real keys consist of a few ids.
+/// Sanity limit for key lengths in bytes. A real key has the name of a table, and a few ids or at most 512 bytes of text.
 const KEY_MAX: u32 = 1 << 10;
 /// Sanity limit for value lengths in bytes, far above the size of any real row.
 const VALUE_MAX: u32 = 1 << 28;
@@ -250,14 +250,14 @@ pub fn read(snapshot: &SnapshotFile) -> Result<(SnapshotMeta, Vec<Row>), Snapsho
         }
         let key = input.take(key)?;
         let value = input.take(value)?;
-        rows.push(to_row(&key, &value)?);
+        rows.push((key, Arc::from(value)));
     }
     let count = u64::from_le_bytes(input.array()?);
     let crc = input.crc;
     if u32::from_le_bytes(input.array()?) != crc || usize::try_from(count) != Ok(rows.len()) {
         return Err(SnapshotError::Damaged("the checksum or the row count does not match"));
     }
-    Ok((meta, rows))
+    Ok((meta, to_rows(rows)?))
 }
 
 /// A reader or writer that computes the CRC-32C of the bytes that pass through it.
@@ -327,13 +327,13 @@ impl<T: Read> Checksummed<T> {
 mod tests {
     use super::*;
     use crate::raft::database::Write as DbWrite;
-    use cluster::{KeyChange, Table};
+    use cluster::KeyChange;
 
     async fn filled(dir: &Path) -> Db {
         let db = Db::open(&dir.join("db")).unwrap();
         let changes = (0..100_u64)
             .map(|n| KeyChange {
-                table: Table::Events,
+                table: "core.events",
                 key: n.to_be_bytes().to_vec(),
                 value: Some(vec![7; 100].into()),
             })

@@ -18,10 +18,10 @@ async fn run_state_owner(mut state: MetaState, mut calls: mpsc::Receiver<Machine
         match call {
             MachineCall::Apply { entries, done } => {
                 let outcomes = entries.into_iter().map(|e| match e.command {
-                    None => Ok((Reply(None), state.skip_entry(e.index))),
+                    None => Ok((Reply { response: None }, state.skip_entry(e.index))),
                     Some(command) => {
                         let outcome = state.apply(e.index, &Command::decode(&command.0)?);
-                        Ok((Reply(Some(outcome.response)), outcome.changes))
+                        Ok((Reply { response: Some(outcome.response) }, outcome.changes))
                     }
                 });
                 let _ = done.send(outcomes.collect());

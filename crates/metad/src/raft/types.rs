@@ -35,9 +35,13 @@ impl fmt::Debug for EncodedCommand {
     }
 }
 
-/// The result of applying a log entry, or `None` for an entry without a command.
+/// The result of applying a log entry. openraft demands serde, but never stores or sends this value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Reply(pub Option<cluster::Response>);
+pub struct Reply {
+    /// `None` for an entry without a command.
+    #[serde(skip)]
+    pub response: Option<cluster::Response>,
+}
 
 openraft::declare_raft_types!(
     /// openraft's type configuration for metad.

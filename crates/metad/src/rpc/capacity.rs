@@ -4,10 +4,12 @@ use crate::access::gate;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use api::v1;
-use cluster::features::projects::{self, Config, Owner, Property, Resolved};
-use cluster::{AdminRefusal, Class, MetaState};
+use cluster::features::projects::{self, Config, Property, Resolved};
+use cluster::stored::Class;
+use cluster::{AdminRefusal, MetaState};
 use proto::DriveId;
 use proto::keys::{DataKeyId, WrappedKey};
+use schema::rows::Owner;
 use schema::rpc;
 use std::collections::BTreeSet;
 use tonic::Status;
@@ -51,10 +53,10 @@ impl Target {
         let up = drives.iter().filter(|drive| !state.drive_down(**drive));
         let domains_up = BTreeSet::from_iter(up.map(|drive| state.domain_of(&placement, *drive))).len();
         Ok(Target {
-            is_writable: state.check_placement(&placement, class.copies).is_ok()
-                && domains_up >= usize::from(class.min_in_sync),
+            is_writable: state.check_placement(&placement, class.copies()).is_ok()
+                && domains_up >= usize::from(class.min_in_sync()),
             pool: placement.pool,
-            copies: class.copies,
+            copies: class.copies(),
             drives,
             quota: state.project(project).and_then(|row| row.properties.get(&Property::Quota)?.number()),
             provisioned: cluster::total(

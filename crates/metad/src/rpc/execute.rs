@@ -10,6 +10,7 @@ use crate::rpc::provisioning::NbdAddresses;
 use cluster::features::keys::KeyRefusal;
 use cluster::{AdminRefusal, AdminResponse, Inputs, Op, Request, ServiceEvent};
 use prost::Message;
+use prost::bytes::Bytes;
 use schema::calls::{self, Method};
 use tonic::Status;
 
@@ -54,7 +55,7 @@ impl Members {
         api::unary::decode(&self.call_encoded(request.map_err(api::error::refusal)?, inputs).await?)
     }
 
-    pub(super) async fn call_encoded(&self, request: Request, mut inputs: Inputs) -> Result<Vec<u8>, Status> {
+    pub(super) async fn call_encoded(&self, request: Request, mut inputs: Inputs) -> Result<Bytes, Status> {
         getrandom::fill(&mut inputs.random).map_err(internal)?;
         let dry_run = dry_run::current();
         let send = |inputs| {
@@ -73,7 +74,7 @@ impl Members {
             result = send(inputs).await?;
         }
         match outcome(&self.leadership, result)? {
-            AdminResponse::Encoded(message) => Ok(message),
+            AdminResponse::Message(message) => Ok(message.value),
             other => Err(unexpected(&other)),
         }
     }

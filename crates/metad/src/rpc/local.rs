@@ -16,11 +16,12 @@ use api::pki::{Authority, Credential, Key, Subject, Token};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_server::LocalService;
 use api::v1::{self, RestoreResponse};
-use cluster::features::access::{self, EnrolledMetad};
-use cluster::{Command, MetaState, Op};
+use cluster::features::access;
+use cluster::stored::{ClusterInit, EnrolledMetad, Requester};
+use cluster::{Command, MetaState};
 use errors::ErrorCode;
 use platform::wall_ms;
-use proto::{ClusterId, LogIndex};
+use proto::{ClusterId, LogIndex, PublicKeyId};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tonic::{Request, Response, Status, Streaming};
@@ -143,7 +144,7 @@ impl LocalRpc {
         let metad = EnrolledMetad {
             name,
             address: self.0.own.address.clone(),
-            key: api::pki::key_id(&key.public_key()),
+            key: PublicKeyId(api::pki::key_id(&key.public_key())),
         };
         access::found(&mut state, id, metad, stored(&Authority::create(cluster.id).map_err(internal)?));
         let credential = issue_own(
@@ -201,9 +202,10 @@ impl LocalService for LocalRpc {
         let v1::InitRequest { name, host_name } = request.into_inner();
         cluster::core::commands::validate::check_name(&name).map_err(|e| refused(&e))?;
         let guard = self.require_no_cluster(ErrorCode::CLUSTER_EXISTS).await?;
-        let op = Op::ClusterInit { cluster: ClusterId(platform::random_u128().map_err(internal)?), name };
-        let caller = gate::caller().map(|caller| caller.entry.caller);
-        let command = Command { at_ms: wall_ms(), uptime_ms: 0, request: None, caller, op };
+        let op = ClusterInit { cluster: ClusterId(platform::random_u128().map_err(internal)?), name };
+        let caller = gate::caller()
+            .map(|caller| Requester { name: Some(caller.entry.caller), ..Requester::default() });
+        let command = Command { at_ms: wall_ms(), uptime_ms: 0, request: None, caller, op: op.into() };
         let mut state = MetaState::new();
         // Index 1 belongs to the entry with which openraft itself would initialize a group.
         state.apply(LogIndex(2), &command);

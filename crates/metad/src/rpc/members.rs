@@ -18,11 +18,13 @@ use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{self, HealthCheck, MetadInfo, MetadMember, MetadRequest, MetadRole};
-use cluster::features::access::{AccessEvent, AccessOp, AccessRefusal};
+use cluster::stored::{EventLog, MetadMove, MetadRemove};
 use errors::ErrorCode;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::{Build, SUPPORTED};
+use schema::access::{AccessEvent, AccessRefusal};
+use schema::event::EventKind;
 use schema::roles::privileges::READ_LOG;
 use schema::rpc;
 use std::collections::{BTreeMap, BTreeSet};
@@ -319,7 +321,7 @@ impl Members {
         let was_voter = self.leadership.metrics().membership_config.voter_ids().any(|voter| voter == id);
         self.add(id, if address.is_empty() { &metad.address } else { address }).await?;
         if !was_voter {
-            self.issuer.apply(&[], AccessOp::Log(AccessEvent::MetadPromoted { id })).await?;
+            self.log(AccessEvent::MetadPromoted { id }).await?;
         }
         Ok(())
     }
@@ -338,12 +340,16 @@ impl Members {
                 return Err(api::error::not_leader(None));
             }
         }
-        let op = if demote {
-            AccessOp::Log(AccessEvent::MetadDemoted { id })
+        if demote {
+            self.log(AccessEvent::MetadDemoted { id }).await
         } else {
-            AccessOp::MetadRemove { id }
-        };
-        self.issuer.apply(&[], op).await.map(drop)
+            self.issuer.apply(&[], MetadRemove { id }).await.map(drop)
+        }
+    }
+
+    /// Logs a change of the Raft group, which is not part of the replicated state.
+    async fn log(&self, event: AccessEvent) -> Result<(), Status> {
+        self.issuer.apply(&[], EventLog { event: EventKind::Access(event).into() }).await.map(drop)
     }
 
     /// Adds a voter, or changes the address of an existing one. A new member first catches up as a learner.
@@ -408,7 +414,7 @@ impl Members {
         }
         self.change(ChangeMembers::SetNodes(nodes.clone())).await?;
         for (id, node) in nodes {
-            self.issuer.apply(&[], AccessOp::MetadMove { id, address: node.addr }).await?;
+            self.issuer.apply(&[], MetadMove { id, address: node.addr }).await?;
         }
         Ok(())
     }

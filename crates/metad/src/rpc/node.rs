@@ -10,17 +10,19 @@ use crate::features::access::settings;
 use crate::monitoring::Observer;
 use crate::raft::network::encode;
 use crate::rpc::RpcResult;
-use crate::rpc::convert::{refused, unexpected};
+use crate::rpc::convert::refused;
 use api::v1::node_service_server::NodeService;
 use api::v1::{
     self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
     WatchRequest,
 };
 use cluster::features::{access, hosts};
+use cluster::stored::{DriveMove, NodeAdded, NodeBuild, NodeRegister, NodeRejoin, SliceMounts};
 use cluster::{AdminRefusal, AdminResponse, Op};
 use proto::compat::{self, Build};
 use proto::control::{MetaRequest, MetaResponse};
-use proto::{BranchId, ClusterId, DriveId, Epoch, MountId, NodeId, ProcessNumber};
+use proto::{BranchId, ClusterId, DriveId, Epoch, MountId, NodeId, ProcessNumber, PublicKeyId};
+use schema::placement::parse_media;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -145,7 +147,7 @@ impl NodeRpc {
     /// Updates the address of a node. A node that a restored state lacks is added back under its old id.
     async fn register_node(&self, request: &RegisterRequest) -> Result<NodeId, Status> {
         let node = self.sender(Claim::Node(NodeId(request.node))).await?;
-        let identity = gate::peer()?.key;
+        let identity = PublicKeyId(gate::peer()?.key);
         let zone = request.zone.clone();
         let address = request.data_address.clone();
         let process = ProcessNumber(request.process);
@@ -159,15 +161,13 @@ impl NodeRpc {
         }) {
             return Ok(node);
         }
-        let op = if self.driver.read(move |state| access::may_rejoin(state, node)).await? {
-            Op::NodeRejoin { node, name: request.name.clone(), zone, address, identity, process }
+        let op: Op = if self.driver.read(move |state| access::may_rejoin(state, node)).await? {
+            NodeRejoin { node, name: request.name.clone(), zone, address, identity, process }.into()
         } else {
-            Op::NodeRegister { node, zone, address, identity, process }
+            NodeRegister { node, zone, address, identity, process }.into()
         };
-        match self.submit(op).await? {
-            AdminResponse::NodeAdded { node, .. } => Ok(node),
-            other => Err(unexpected(&other)),
-        }
+        let added = self.submit(op).await?.get::<NodeAdded>().map_err(|refusal| refused(&refusal))?;
+        Ok(added.node)
     }
 
     /// Returns whether the drive is new or belongs to `node`, after repeating a move that a restored backup lacks.
@@ -197,8 +197,9 @@ impl NodeRpc {
     ) -> Result<Option<Op>, Status> {
         let plan = self.driver.view(move |view| -> Result<Option<Op>, AdminRefusal> {
             hosts::check_drive_move(view, drive, to, &mounts)?;
+            let mounts = mounts.into_iter().map(|(slice, mounts)| SliceMounts { slice, mounts }).collect();
             // A drive that the metadata lacks, as after a restore, is added when its new node registers it.
-            Ok(view.state.is_on_other_node(drive, to).then_some(Op::DriveMove { drive, to, mounts }))
+            Ok(view.state.is_on_other_node(drive, to).then(|| DriveMove { drive, to, mounts }.into()))
         });
         let plan = plan.await?;
         // The check relies on heartbeats, which only the leader receives.
@@ -210,7 +211,7 @@ impl NodeRpc {
     async fn register_build(&self, node: NodeId, build: Build) -> Result<(), Status> {
         let known = self.driver.read(move |state| state.nodes().get(&node)?.build.clone()).await?;
         if known.as_ref() != Some(&build) {
-            self.submit(Op::NodeBuild { node, build }).await?;
+            self.submit(NodeBuild { node, build }.into()).await?;
         }
         Ok(())
     }
@@ -249,7 +250,7 @@ impl NodeService for NodeRpc {
             }
             let known =
                 self.driver.read(move |s| s.drives().contains_key(&id).then(|| s.media_of(id))).await?;
-            if known != Some(drive.media.parse().ok()) {
+            if known != Some(parse_media(&drive.media).ok()) {
                 self.submit(pools::registration(node, drive)).await?;
             }
         }

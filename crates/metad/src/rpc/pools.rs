@@ -1,21 +1,22 @@
 //! Exchanges the pools and the media types of drives with a node that registers.
 
 use api::v1;
-use cluster::core::placement::pools::{PoolOp, Registration};
+use cluster::stored::DriveAdd;
 use cluster::{MetaState, Op};
 use proto::{DriveId, NodeId};
+use schema::placement::parse_media;
 
 /// Returns the command that registers a drive. A media type or a pool name that is not valid must not keep the node
 /// out of the cluster, and is ignored.
 pub fn registration(node: NodeId, drive: &v1::RegisterDrive) -> Op {
-    Op::Pools(PoolOp::Register(Registration {
+    Op::from(DriveAdd {
         node,
         drive: DriveId(drive.drive),
         capacity: drive.capacity,
         path: drive.path.clone(),
         pool: cluster::core::commands::validate::check_name(&drive.pool).is_ok().then(|| drive.pool.clone()),
-        media: drive.media.parse().ok(),
-    }))
+        media: parse_media(&drive.media).ok().map(i32::from),
+    })
 }
 
 /// Lists what the cluster has recorded about the node's drives.

@@ -118,7 +118,7 @@ async fn pass_to_leader(
 ) -> Result<Response<Bytes>, Status> {
     let request = Request::decode(call, body).map_err(api::error::refusal)?;
     metad.leadership.confirm().await?;
-    Ok(Response::new(metad.members.call_encoded(request, Inputs::default()).await?.into()))
+    Ok(Response::new(metad.members.call_encoded(request, Inputs::default()).await?))
 }
 
 #[cfg(test)]

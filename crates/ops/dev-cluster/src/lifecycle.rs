@@ -259,7 +259,7 @@ async fn wait_for_backup_daemons(
     let probe = async |daemon: Daemon| {
         let node = Daemon::node(daemon.number);
         let status =
-            client::records::get::<schema::backups::DaemonStatus>(control, &node.to_string()).await?;
+            client::backup_rows::get::<schema::rows::DaemonStatus>(control, &node.to_string()).await?;
         let is_ready = status.is_some_and(|status| status.value.started_ms >= since_ms)
             || Process::find(cluster, node)?.is_none_or(|process| process.state() != ProcessState::Running);
         Ok(if is_ready { Ok(()) } else { Err("it has not announced itself".into()) })

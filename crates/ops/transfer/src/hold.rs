@@ -7,7 +7,7 @@ use crate::Result;
 use crate::cluster::Cluster;
 use crate::stream::SnapshotRef;
 use api::v1::{self, HoldKind, SnapshotName};
-use client::records::Commit;
+use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
 use std::time::{Duration, Instant};
 

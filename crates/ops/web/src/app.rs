@@ -9,7 +9,8 @@ use crate::sessions::{Flows, Sessions};
 use api::tokens::Authenticator;
 use api::v1::{ClusterSample, ListVolumesRequest, LoginQuery, VolumeSummary};
 use client::control::{Rpc, RpcResult};
-use schema::access::login::Site;
+use prost::Message;
+use schema::rows::Site;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -87,7 +88,7 @@ impl App {
     /// Fetches the settings of the login from the leader.
     pub async fn read_site(&self) -> Result<Site> {
         let encoded = self.call(LoginQuery {}, Rpc::read_site).await?.site;
-        proto::compat::decode(&encoded).map_err(|error| tonic::Status::unknown(error.to_string()).into())
+        Site::decode(encoded.as_slice()).map_err(|error| tonic::Status::unknown(error.to_string()).into())
     }
 
     /// Keeps the monitor's copy of those settings current. Each change logs an event, so a standby asks only after one.

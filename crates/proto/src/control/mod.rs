@@ -35,9 +35,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The purpose of a session.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub enum SessionKind {
     /// The session serves the I/O of a guest.
+    #[default]
     Guest,
     /// metad assigned the session to a node to create, resync or seal a volume that has no guest attached.
     Maintenance,

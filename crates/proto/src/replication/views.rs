@@ -165,7 +165,7 @@ impl RetentionList {
 }
 
 /// One immutable view in the chain through which a clone or snapshot reads absent blocks.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Level {
     /// The branch that stores the view.
     pub branch: BranchId,

@@ -11,23 +11,71 @@ use prost_reflect::{DynamicMessage, EnumDescriptor};
 use protox::Compiler;
 use std::cell::RefCell;
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// Parses the files in `directory`, below the `proto` directory of `package`. Thanks to protox, nobody needs `protoc`.
-fn parse(package: &str, directory: &str) -> Result<Compiler> {
-    let root = workspace_root().join(package).join("proto");
-    let entries = fs::read_dir(root.join(directory))?;
-    let mut files = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+const SCHEMA: &str = "crates/api/schema/proto";
+
+fn proto_files(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            files.extend(proto_files(&path)?);
+        } else if path.extension().is_some_and(|extension| extension == "proto") {
+            files.push(path);
+        }
+    }
     files.sort();
-    let mut compiler = Compiler::new([root])?;
-    compiler.include_source_info(true).open_files(files)?;
+    Ok(files)
+}
+
+/// Parses all files below `directory`, which may import the schema. Thanks to protox, nobody needs `protoc`.
+fn parse(directory: &str) -> Result<Compiler> {
+    let root = workspace_root().join(directory);
+    let files = proto_files(&root)?;
+    let mut compiler = Compiler::new([root, workspace_root().join(SCHEMA)])?;
+    compiler.include_source_info(true).include_imports(true).open_files(files)?;
     Ok(compiler)
 }
 
-fn generate(compiler: &Compiler, config: &mut Config) -> Result<String> {
+/// Returns the code of one protobuf package.
+fn generate(compiler: &Compiler, config: &mut Config, package: &str) -> Result<String> {
     let files = compiler.file_descriptor_set().file.into_iter();
     let requests = files.map(|file| (Module::from_protobuf_package_name(file.package()), file));
-    config.generate(requests.collect())?.into_values().next().context("no code was generated")
+    let mut modules = config.generate(requests.collect())?;
+    modules.remove(&Module::from_protobuf_package_name(package)).context("no code was generated")
+}
+
+/// Like [`generate`], and obeys the options of `options.proto`.
+fn messages(compiler: &Compiler, config: &mut Config, package: &str) -> Result<String> {
+    config.enable_type_names().extern_path(".google.protobuf.Any", "::schema::Any");
+    let mut with_secrets = Vec::new();
+    for message in compiler.descriptor_pool().all_messages() {
+        let path = format!(".{}", message.full_name());
+        if let Some(rust_type) = text(&message.options(), "rust_type") {
+            config.extern_path(&path, rust_type);
+        }
+        if let Some(traits) = text(&message.options(), "rust_derive") {
+            config.message_attribute(&path, format!("#[derive({traits})]"));
+        }
+        if message.package_name() == package && message.fields().any(|field| flag(&field.options(), "secret"))
+        {
+            with_secrets.push(message);
+        }
+    }
+    config.skip_debug(with_secrets.iter().map(|message| format!(".{}", message.full_name())));
+    let mut code = generate(compiler, config, package)?;
+    code.extend(with_secrets.iter().map(|message| format!("redacted!({});\n", message.name())));
+    Ok(code)
+}
+
+/// Returns the code of a package of rows and commands.
+fn stored_messages(compiler: &Compiler, config: &mut Config, package: &str) -> Result<String> {
+    // Applying a command must be deterministic, so every map is ordered.
+    let code = messages(compiler, config.btree_map(["."]), package)?;
+    // prost cannot know that a `rust_type` may lack `Hash`.
+    Ok(code.replace("Hash, ::prost::", "::prost::"))
 }
 
 fn check(path: &str, contents: impl AsRef<[u8]>) -> Result<()> {
@@ -85,6 +133,12 @@ fn flag(options: &DynamicMessage, name: &str) -> bool {
     options.extensions().any(|(option, value)| option.name() == name && value.as_bool() == Some(true))
 }
 
+/// Returns the value of the textual option `name` of `options.proto`.
+fn text(options: &DynamicMessage, name: &str) -> Option<String> {
+    let (_, value) = options.extensions().find(|(option, _)| option.name() == name)?;
+    value.as_str().map(String::from)
+}
+
 /// Replaces tonic's code for each unary call by a call of `api::unary`, which gives the reason.
 fn share_unary_code(code: &str) -> Result<String> {
     let within =
@@ -133,19 +187,14 @@ fn words(enumeration: EnumDescriptor) -> String {
 
 #[test]
 fn the_generated_code_of_the_api_is_current() -> Result<()> {
-    let mut compiler = parse("crates/api/schema", "blockd")?;
+    let mut compiler = parse(SCHEMA)?;
     let services = Services::default();
     let mut config = Config::new();
     // The simulator needs a fixed order of iteration.
     config.btree_map(["labels", "properties", "LabelSnapshotRequest.set", "Marks.backups"]);
-    config.enable_type_names().service_generator(Box::new(services.clone()));
+    config.service_generator(Box::new(services.clone()));
     let pool = compiler.descriptor_pool();
-    let with_secrets = Vec::from_iter(
-        pool.all_messages().filter(|message| message.fields().any(|field| flag(&field.options(), "secret"))),
-    );
-    config.skip_debug(with_secrets.iter().map(|message| format!(".{}", message.full_name())));
-    let mut messages = generate(&compiler, &mut config)?;
-    messages.extend(with_secrets.iter().map(|message| format!("redacted!({});\n", message.name())));
+    let mut messages = messages(&compiler, &mut config, "blockd.v1")?;
     messages
         .extend(pool.all_enums().filter(|enumeration| enumeration.package_name() == "blockd.v1").map(words));
 
@@ -159,13 +208,26 @@ fn the_generated_code_of_the_api_is_current() -> Result<()> {
     check("crates/api/schema/generated/rpc.rs", String::from_iter(markers))?;
     check("crates/api/schema/generated/blockd.v1.rs", messages)?;
     check("crates/api/transport/generated/blockd.v1.rs", share_unary_code(&grpc)?)?;
-    compiler.include_source_info(false).include_imports(true);
+    let rows = stored_messages(&compiler, &mut Config::new(), "blockd.rows")?;
+    check("crates/api/schema/generated/blockd.rows.rs", rows)?;
+    compiler.include_source_info(false);
     check("crates/api/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
+}
+
+#[test]
+fn the_generated_code_of_the_cluster_is_current() -> Result<()> {
+    let mut compiler = parse("crates/cluster/src")?;
+    let mut config = Config::new();
+    config.extern_path(".blockd.v1", "::schema::v1").extern_path(".blockd.rows", "::schema::rows");
+    let code = stored_messages(&compiler, &mut config, "blockd.stored")?;
+    check("crates/cluster/generated/blockd.stored.rs", code)?;
+    compiler.include_source_info(false).include_imports(false);
+    check("crates/cluster/generated/descriptors.bin", compiler.encode_file_descriptor_set())
 }
 
 #[test]
 fn the_generated_code_of_the_csi_driver_is_current() -> Result<()> {
     let mut config = Config::new();
     config.service_generator(tonic_prost_build::configure().service_generator());
-    check("crates/csi/generated/csi.v1.rs", generate(&parse("crates/csi", "")?, &mut config)?)
+    check("crates/csi/generated/csi.v1.rs", generate(&parse("crates/csi/proto")?, &mut config, "csi.v1")?)
 }

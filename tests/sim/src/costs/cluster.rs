@@ -8,6 +8,7 @@ use crate::workload::driver::RequestKind;
 use crate::workload::guest::ClientState;
 use crate::workload::layout::Layout;
 use crate::world::{Failure, Phase, World};
+use cluster::stored::DriveRetire;
 use proto::Span;
 use proto::bugs::{Bugs, Switches};
 use proto::limits::{BLOCKS_PER_EXTENT, SCRUB_DEFAULT};
@@ -50,9 +51,7 @@ pub fn measure(shape: Shape, print: bool) -> Result<Vec<Cost>, Failure> {
     let script = Script::new(None, Switches::new(Bugs::NONE, Bugs::NONE));
     let mut world = World::new(scenario(shape), script, print);
     // The second drive stays empty until the first is drained, so that each of them has all replicas in its turn.
-    world
-        .metad
-        .apply_directly(cluster::Op::DriveRetire { drive: world.hosts[PEER_HOST].disks[1].id, retire: true });
+    world.metad.apply_directly(DriveRetire { drive: world.hosts[PEER_HOST].disks[1].id, retire: true });
     world.run_until(|world| world.phase != Phase::Setup)?;
     world.phase = Phase::Measuring;
     world.attach(GUEST_HOST, false)?;

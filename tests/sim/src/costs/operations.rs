@@ -8,6 +8,7 @@ use crate::workload::guest::{ClientState, Volume};
 use crate::workload::layout::CHUNK_BLOCKS;
 use crate::world::{Failure, Scheduled, World};
 use cluster::features::rewind;
+use cluster::stored::setting_set::Setting;
 use node::Event;
 use oracle::VolumeNumber;
 use proto::Span;
@@ -127,9 +128,7 @@ fn take_over(world: &mut World) -> Outcome {
 /// Lets every drive scrub for as long as one pass takes. A pass also reads the metadata of the drive.
 fn scrub(world: &mut World) -> Outcome {
     let set_period = |world: &mut World, period: Span| {
-        world
-            .metad
-            .apply_directly(cluster::Op::SettingSet { setting: cluster::Setting::Scrub(period.as_millis()) });
+        world.metad.set(Setting::Scrub(period.as_millis()));
     };
     let period = Span::secs(20);
     set_period(world, period);

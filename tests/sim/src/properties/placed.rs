@@ -3,16 +3,18 @@
 
 use crate::counts::Property;
 use crate::world::World;
-use cluster::core::placement::pools::FailureDomain;
-use cluster::{JobKind, JobState};
+use cluster::stored::MoveJob;
+use cluster::stored::move_job::MoveKind;
 use proto::{JobId, VolumeId};
+use schema::v1::{FailureDomain, JobState};
 use std::collections::BTreeSet;
 
 impl World {
     /// Checks the volume of a job that has just been reported as finished.
     pub fn check_placed(&mut self, job: JobId) {
-        let done = self.metad.state.jobs().get(&job).filter(|job| job.state == JobState::Done);
-        if let Some(JobKind::MoveVolume { volume }) = done.map(|job| job.kind) {
+        let done = self.metad.state.jobs().get(&job).filter(|job| job.state() == JobState::Done);
+        if let Some(MoveKind::MoveVolume(volume)) = done.and_then(|job| job.work.get::<MoveJob>()?.move_kind)
+        {
             self.counts.checked(Property::Placed, 1);
             if let Some(violation) = self.misplaced_chunk(volume) {
                 self.fail("PLACED", format!("{job} has finished, but {violation}"));
@@ -37,7 +39,7 @@ impl World {
                 let zones =
                     BTreeSet::from_iter(locations().map(|location| &state.nodes()[&location.node].zone));
                 locations().any(|location| state.pool_of(location.drive) != placement.pool)
-                    || (placement.domain == FailureDomain::Zone && zones.len() < config.members.len())
+                    || (placement.domain() == FailureDomain::Zone && zones.len() < config.members.len())
             })?;
             Some(format!("{branch} {chunk} is not in {placement}: {config:?}"))
         })

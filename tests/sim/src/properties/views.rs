@@ -119,8 +119,8 @@ impl World {
         let row = &self.metad.state.branches()[&branch];
         let kept = self.metad.state.retained(branch);
         let head = row.generation;
-        let copies = usize::from(row.class.copies);
-        if row.phase != cluster::Phase::Ready {
+        let copies = usize::from(row.class.copies());
+        if row.phase() != cluster::stored::Phase::Ready {
             return Some(format!("{branch} is not ready"));
         }
         let all = (Generation::FIRST.0..=head.0).map(Generation);

@@ -4,6 +4,7 @@
 
 use super::truth::Truth;
 use crate::cluster::metad::inputs_for;
+use cluster::stored::{ClusterInit, NodeAdd, Tick};
 use cluster::{
     AdminRefusal, AdminResponse, Inputs, MetaState, Op, Request, Service, ServiceEffect, ServiceEvent, Token,
 };
@@ -11,9 +12,10 @@ use proto::compat::{Build, SUPPORTED};
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{DriveStatus, MetaRequest, SessionKind, SessionState, SessionStatus, VolumeRef};
 use proto::{
-    BranchId, ClusterId, DriveId, Epoch, LogIndex, MountId, NodeId, ProcessNumber, RequestId, Span, Time,
+    BranchId, ClusterId, DriveId, Epoch, LogIndex, MountId, NodeId, ProcessNumber, PublicKeyId, RequestId,
+    Span, Time,
 };
-use schema::backups::Record;
+use schema::backups::state::SharedRow;
 use schema::calls::Method;
 use schema::{rpc, v1};
 use std::collections::{BTreeMap, VecDeque};
@@ -69,13 +71,13 @@ impl Cluster {
     /// Forms a cluster at the newest feature level.
     pub fn start(&mut self) {
         self.handle(ServiceEvent::BecameLeader);
-        self.submit(Op::ClusterInit { cluster: ClusterId(7), name: "sim".into() });
+        self.submit(ClusterInit { cluster: ClusterId(7), name: "sim".into() });
         for node in NODES {
-            self.submit(Op::NodeAdd {
+            self.submit(NodeAdd {
                 name: format!("node-{}", node.0),
                 zone: String::new(),
                 address: format!("host-{}:1", node.0),
-                identity: node.0.into(),
+                identity: PublicKeyId(node.0.into()),
             });
             let drive = drive_of(node);
             let request = v1::AddDriveToNodeRequest {
@@ -127,7 +129,7 @@ impl Cluster {
                     ServiceEffect::Propose { proposal, command } => {
                         let index = LogIndex(self.state.applied().0 + 1);
                         let response = self.state.apply(index, &command).response;
-                        if command.op != Op::Tick {
+                        if !command.op.is::<Tick>() {
                             self.has_changed = true;
                             self.truth.trace(format_args!("{:?} -> {response:?}", command.op));
                         }
@@ -157,9 +159,9 @@ impl Cluster {
     }
 
     /// Commits a command that metad's I/O layer would build.
-    fn submit(&mut self, op: Op) {
+    fn submit(&mut self, op: impl Into<Op>) {
         let token = Token(self.next_id());
-        self.handle(ServiceEvent::Submit { token, id: None, dry_run: None, op });
+        self.handle(ServiceEvent::Submit { token, id: None, dry_run: None, op: op.into() });
         self.await_answer(token).expect("nothing stands in the way of this command");
     }
 
@@ -176,9 +178,15 @@ impl Cluster {
         self.call(method, message).expect("nothing stands in the way of this request")
     }
 
-    pub fn put<T: Record>(&mut self, name: &str, value: &T) {
-        let put = [(T::key(name), value.encode())].into();
-        self.must(rpc::CommitRecords, v1::CommitRecordsRequest { put, ..Default::default() });
+    /// Sends a commit as a backup daemon would.
+    pub fn commit(&mut self, commit: v1::BackupCommit) -> Answer<v1::Committed> {
+        let request = v1::CommitBackupRowsRequest { commit: Some(commit), ..Default::default() };
+        self.call(rpc::CommitBackupRows, request)
+    }
+
+    pub fn put(&mut self, name: &str, value: &impl SharedRow) {
+        let commit = v1::BackupCommit { put: vec![value.to_row(name)], ..Default::default() };
+        self.commit(commit).expect("the row is valid");
     }
 
     pub fn snapshot(&mut self, volume: &str, marks: Option<v1::Marks>) -> Answer<v1::Snapshot> {

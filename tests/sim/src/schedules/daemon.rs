@@ -3,12 +3,13 @@
 use super::cluster::Cluster;
 use super::truth::Event;
 use crate::rng::Rng;
-use cluster::features::backups::is_paused;
+use cluster::features::backups::backup_state;
+use cluster::stored::Volume;
 use proto::{BranchId, VolumeId};
 use schedule::calendar::DAY;
 use schema::backups::retention::{expired_backups, expired_snapshots};
-use schema::backups::{Policy, Task, TaskState, Work};
-use schema::tiers::TierWork;
+use schema::rows::task_work::Work;
+use schema::rows::{BackupPolicy, JobRow};
 use schema::{rpc, v1};
 use std::collections::BTreeMap;
 
@@ -43,19 +44,18 @@ impl Daemon {
         if rng.permille(30) {
             self.planned = plan(cluster, DAY);
         }
-        for task in Vec::from_iter(cluster.state.backups().pending_tasks().cloned()) {
+        let state = backup_state(&cluster.state);
+        for task in state.pending_tasks() {
             let is_done = match &task.work {
                 Work::Backup(_) => task.volume_ids.values().all(|id| self.back_up(cluster, VolumeId(*id))),
-                Work::Tier(TierWork::Lifecycle) => {
+                Work::Lifecycle(_) => {
                     self.planned.extend(plan(cluster, 0).into_iter().filter(|step| step.obstacle.is_none()));
                     true
                 }
                 _ => true,
             };
             if is_done {
-                let task =
-                    Task { state: TaskState::Done, claims: 1, ended_ms: cluster_time(cluster), ..task };
-                cluster.put(&task.id.record_name(), &task);
+                complete(cluster, task.row.clone());
             }
         }
     }
@@ -63,7 +63,7 @@ impl Daemon {
     /// Returns false if the backup must be tried again.
     fn back_up(&mut self, cluster: &mut Cluster, id: VolumeId) -> bool {
         let volume = cluster.state.volumes().get(&id).filter(|_| cluster.state.hold(id).is_none());
-        let Some(cluster::Volume { name, branch, .. }) = volume.cloned() else { return true };
+        let Some(Volume { name, branch, .. }) = volume.cloned() else { return true };
         let marks = v1::Marks {
             policy: Some(POLICY.into()),
             repository: Some(REPOSITORY.into()),
@@ -73,9 +73,10 @@ impl Daemon {
         let backups = self.repository.entry(branch).or_default();
         backups.push((cluster.truth.add_backup(branch), taken.created_ms));
 
-        let policy: Policy = cluster.state.backups().value(POLICY).expect("the policy is never deleted");
+        let policy: BackupPolicy =
+            cluster.state.backups().value(POLICY).expect("the policy is never deleted");
         expire_snapshots(cluster, name, &policy);
-        if cluster.state.backups().may_expire(cluster_time(cluster)) {
+        if backup_state(&cluster.state).may_expire(cluster_time(cluster)) {
             let dates = Vec::from_iter(backups.iter().map(|(_, date)| *date));
             for index in expired_backups(&dates, &policy.keep).into_iter().rev() {
                 cluster.truth.check_expired_backup(branch, backups.remove(index).0);
@@ -85,10 +86,18 @@ impl Daemon {
     }
 }
 
-fn expire_snapshots(cluster: &mut Cluster, volume: String, policy: &Policy) {
+/// Claims and ends a task in one step.
+fn complete(cluster: &mut Cluster, mut task: JobRow) {
+    task.set_state(v1::JobState::Done);
+    task.attempts.claims = 1;
+    let commit = v1::BackupCommit { task: Some(task), ..Default::default() };
+    cluster.commit(commit).expect("only this daemon changes a task");
+}
+
+fn expire_snapshots(cluster: &mut Cluster, volume: String, policy: &BackupPolicy) {
     let list = v1::ListSnapshotsRequest { volume, include_cold: false };
     let Ok(v1::Snapshots { snapshots }) = cluster.call(rpc::ListSnapshots, list) else { return };
-    let keep_local = (!is_paused(&cluster.state)).then_some(policy.keep_local);
+    let keep_local = (!cluster.state.is_paused()).then_some(policy.keep_local);
     for expired in expired_snapshots(&snapshots, REPOSITORY, |_| keep_local) {
         let request = v1::DeleteSnapshotRequest { name: expired.name.clone(), ..Default::default() };
         // metad must refuse this while the snapshot has a reader.

@@ -4,6 +4,7 @@ use super::cluster::{Cluster, MOUNT, NODES, drive_of};
 use super::truth::{Event, Intentions};
 use super::workload;
 use crate::rng::Rng;
+use cluster::features::backups::backup_state;
 use cluster::{MetaState, Service, ServiceEvent};
 use proto::control::MetaRequest;
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
@@ -36,7 +37,7 @@ impl Faults {
             cluster.truth.count(Event::Resumed);
             cluster.must(rpc::ResumeCluster, v1::ResumeClusterRequest::default());
         }
-        let has_jobs = cluster.state.backups().pending_tasks().next().is_some();
+        let has_jobs = backup_state(&cluster.state).pending_tasks().next().is_some();
         if rng.permille(if has_jobs { 100 } else { 3 }) {
             self.backup = Some((cluster.state.clone(), cluster.truth.intentions.clone()));
         }
@@ -123,9 +124,9 @@ fn restore(cluster: &mut Cluster, backup: MetaState, intentions: Intentions) {
         }
     }
     cluster.truth.count(Event::MetadataRestored);
-    backup.backups().pending_tasks().for_each(|_| cluster.truth.count(Event::JobRestored));
+    backup_state(&backup).pending_tasks().for_each(|_| cluster.truth.count(Event::JobRestored));
     let restored = backup.restored(cluster.wall_ms(cluster.leader));
-    for task in restored.backups().pending_tasks() {
+    for task in backup_state(&restored).pending_tasks() {
         cluster.truth.require(false, "REVIVED", &task.work.describe());
     }
     let lost = std::mem::replace(&mut cluster.state, restored);
@@ -185,7 +186,7 @@ fn inventory(lost: &MetaState, drive: DriveId, branch: BranchId) -> Option<Branc
         parent: None,
         relink: None,
         epoch: row.epoch,
-        holder: row.guests[0].map_or(NodeId(0), |(node, _)| node),
+        holder: row.latest_guest.map_or(NodeId(0), |guest| guest.node),
         served_epoch: row.epoch,
         generation: row.generation,
         retention: StoredRetention {

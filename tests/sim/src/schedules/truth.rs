@@ -4,8 +4,8 @@
 //! but never a date, an age or a user.
 
 use crate::world::Failure;
-use cluster::features::projects::CatalogOp;
-use cluster::{MetaState, Op, SnapshotState};
+use cluster::stored::{Adopt, Inventory, SnapshotState, VolumeExpire};
+use cluster::{MetaState, Op};
 use proto::{BranchId, Epoch, Generation, NodeId};
 use schedule::calendar::{HOUR, MINUTE};
 use std::collections::{BTreeMap, BTreeSet};
@@ -137,7 +137,7 @@ impl Truth {
         let trashed = state.trash().values().map(|row| (row.volume.branch, Place::Trash));
         self.volumes = live.chain(trashed).collect();
         self.snapshots.clear();
-        for (key, snapshot) in state.snapshots().iter().filter(|(_, s)| s.state == SnapshotState::Sealed) {
+        for (key, snapshot) in state.snapshots().iter().filter(|(_, s)| s.state() == SnapshotState::Sealed) {
             let manager = match snapshot.policy {
                 Some(_) => Manager::SnapshotPolicy,
                 None if snapshot.labels.is_empty() => Manager::Rule,
@@ -154,7 +154,7 @@ impl Truth {
         let snapshots = std::mem::take(&mut self.snapshots);
         self.load(state);
         // These commands repeat the changes that a restore has undone.
-        if matches!(op, Op::Inventory { .. } | Op::Adopt { .. }) {
+        if op.is::<Inventory>() || op.is::<Adopt>() {
             return;
         }
         for branch in BTreeSet::from_iter(volumes.keys().chain(self.volumes.keys()).copied()) {
@@ -197,7 +197,7 @@ impl Truth {
             self.require(!self.intentions.held.contains(&branch), "IN-USE", &object);
             let trashed = state.trash().values().find(|row| row.volume.branch == branch);
             self.require(trashed.is_some(), "EARLY", &format!("{object} has bypassed the trash"));
-            if matches!(op, Op::Catalog(CatalogOp::Expire { .. })) {
+            if op.is::<VolumeExpire>() {
                 (Event::VolumeExpired, self.intentions.expiries.get(&branch).copied())
             } else {
                 let is_selected = trashed.is_some_and(|row| row.volume.name.starts_with(SCRATCH_PREFIX));

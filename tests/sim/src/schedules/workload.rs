@@ -4,11 +4,12 @@ use super::cluster::{Cluster, NODES};
 use super::daemon::{POLICY, REPOSITORY};
 use super::truth::{Event, SCRATCH_PREFIX, TRASH_HOURS};
 use crate::rng::Rng;
-use cluster::SnapshotState;
+use cluster::stored::SnapshotState;
 use proto::control::SessionKind;
 use proto::{BranchId, Span, VolumeId};
+use schedule::Retention;
 use schedule::calendar::HOUR;
-use schema::backups::{DaemonStatus, RepositoryConfig, Retention};
+use schema::rows::{DaemonStatus, RepositoryConfig};
 use schema::{rpc, v1};
 
 /// There are few names, so that they are reused.
@@ -168,7 +169,7 @@ pub fn stop_guest(cluster: &mut Cluster, branch: BranchId) {
 }
 
 fn start_reader(cluster: &mut Cluster, volume: VolumeId, rng: &mut Rng) {
-    let sealed = cluster.state.snapshots_of(volume).filter(|(_, s)| s.state == SnapshotState::Sealed);
+    let sealed = cluster.state.snapshots_of(volume).filter(|(_, s)| s.state() == SnapshotState::Sealed);
     let keys = Vec::from_iter(sealed.map(|(key, _)| key));
     if !keys.is_empty() {
         let node = rng.pick(&NODES);
@@ -178,14 +179,14 @@ fn start_reader(cluster: &mut Cluster, volume: VolumeId, rng: &mut Rng) {
     }
 }
 
-fn hold_request(change: v1::HoldChange) -> v1::CommitRecordsRequest {
-    v1::CommitRecordsRequest { holds: vec![change], ..Default::default() }
+fn hold_commit(change: v1::HoldChange) -> v1::BackupCommit {
+    v1::BackupCommit { holds: vec![change], ..Default::default() }
 }
 
 fn hold(cluster: &mut Cluster, volume: VolumeId, branch: BranchId) {
     let kind = v1::HoldKind::Standby.into();
     let hold = v1::HoldChange { volume: volume.0, kind, reason: "a standby".into(), ticket: 1 };
-    if cluster.call(rpc::CommitRecords, hold_request(hold)).is_ok() {
+    if cluster.commit(hold_commit(hold)).is_ok() {
         let is_unused = !cluster.truth.guests.contains_key(&branch);
         cluster.truth.require(is_unused, "IN-USE", &format!("the hold of {branch}"));
         cluster.truth.intentions.held.insert(branch);
@@ -198,6 +199,6 @@ fn release(cluster: &mut Cluster, volume: VolumeId, branch: BranchId) {
         cluster.truth.count(Event::HoldReleased);
         // A change without a reason ends the hold.
         let release = v1::HoldChange { volume: volume.0, ..Default::default() };
-        cluster.must(rpc::CommitRecords, hold_request(release));
+        cluster.commit(hold_commit(release)).expect("a hold can always be released");
     }
 }

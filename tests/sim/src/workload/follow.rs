@@ -5,9 +5,9 @@
 use crate::cluster::net::index_of;
 use crate::counts::Operator;
 use crate::world::{Phase, World};
-use cluster::core::commands::command::PlaceItem;
-use cluster::features::projects::Property;
+use cluster::stored::PlaceItem;
 use proto::BranchId;
+use schema::properties::Property;
 
 /// The value of `follow_after`. It is the shortest one, so that moves start between two faults.
 const WAIT: &str = "1s";

@@ -6,7 +6,7 @@ use crate::cluster::metad::HostCall;
 use crate::counts::Property;
 use crate::world::World;
 use cluster::Request;
-use cluster::core::branches::rows::SnapshotState;
+use cluster::stored::SnapshotState;
 use schema::rpc;
 use schema::v1::{AwaitFreezeRequest, FreezeState};
 
@@ -19,7 +19,7 @@ impl World {
         let snapshots = Vec::from_iter(all.filter(|(key, _)| Some(key.0) == branch).map(|(_, row)| row));
         let host = &mut self.volumes[volume].freezer;
         if host.state == FreezeState::Frozen {
-            let sealed = snapshots.iter().filter(|row| row.state == SnapshotState::Sealed);
+            let sealed = snapshots.iter().filter(|row| row.state() == SnapshotState::Sealed);
             host.covered.extend(sealed.map(|row| row.id).filter(|id| !host.earlier.contains(id)));
         } else {
             host.earlier = snapshots.iter().map(|row| row.id).collect();

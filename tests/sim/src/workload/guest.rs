@@ -14,7 +14,7 @@ use crate::workload::layout::{InvalidRead, Layout, locate_block};
 use oracle::{Entry, OpId, OpKind, Outcome, VolumeNumber, ZERO};
 use proto::limits::{BLOCK, SECTOR};
 use proto::message::{BlockState, Run};
-use proto::{BranchId, Epoch, ExportId, Generation, Level, Ticket, Time};
+use proto::{BranchId, Epoch, ExportId, Generation, Level, SnapshotId, Ticket, Time};
 use schema::v1::FreezeState;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest};
@@ -79,9 +79,9 @@ pub struct Freezer {
     pub round: u64,
     pub state: FreezeState,
     /// The snapshots that existed when the latest freeze began.
-    pub earlier: BTreeSet<u128>,
+    pub earlier: BTreeSet<SnapshotId>,
     /// The snapshots that may be marked as quiesced.
-    pub covered: BTreeSet<u128>,
+    pub covered: BTreeSet<SnapshotId>,
 }
 
 /// A volume and the guest that uses it.

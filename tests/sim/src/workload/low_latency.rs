@@ -5,8 +5,9 @@
 
 use crate::cluster::net::index_of;
 use crate::world::{Phase, World};
-use cluster::features::projects::{Property, catalog_entry};
+use cluster::features::projects::catalog_entry;
 use proto::Span;
+use schema::properties::Property;
 use std::collections::BTreeSet;
 
 /// The longest of the flush latencies that scenarios draw for all their drives.
@@ -50,7 +51,7 @@ impl World {
                         .is_some_and(|s| s.usage().used_bytes < drive.capacity / 3)
             });
             let nodes = BTreeSet::from_iter(targets.map(|(_, drive)| drive.node));
-            (nodes.len() >= usize::from(state.branches()[&branch].class.copies))
+            (nodes.len() >= usize::from(state.branches()[&branch].class.copies()))
                 .then(|| format!("{branch} is on a slow drive, although {nodes:?} have fast ones"))
         })
     }

@@ -5,11 +5,11 @@
 use crate::counts::Operator;
 use crate::faults::FaultStep;
 use crate::world::{Phase, World};
-use cluster::core::placement::pools::{DEFAULT_POOL, PoolOp};
-use cluster::{JobKind, JobState, Op};
+use cluster::stored::PoolAssign;
 use proto::Span;
+use schema::placement::DEFAULT_POOL;
 use schema::rpc;
-use schema::v1::{self, FailureDomain};
+use schema::v1::{self, FailureDomain, JobKind};
 
 const POOLS: [&str; 2] = [DEFAULT_POOL, "second"];
 /// With this many nodes, a pool can lose one drive and still hold any number of copies that the operator chooses.
@@ -20,9 +20,8 @@ impl World {
     pub fn create_pools(&mut self) {
         if self.scenario.pools.is_some() {
             let drives = self.hosts.iter().map(|host| host.disks[1].id).collect();
-            let op =
-                PoolOp::Assign { pool: POOLS[1].into(), create: true, from: None, drives, keep_data: false };
-            self.metad.apply_directly(Op::Pools(op));
+            let op = PoolAssign { pool: POOLS[1].into(), create: true, from: None, drives, keep_data: false };
+            self.metad.apply_directly(op);
         }
     }
 
@@ -72,9 +71,7 @@ impl World {
 
     /// Returns a running job that moves a volume or clears a drive.
     pub fn running_relocation(&self) -> Option<proto::JobId> {
-        let mut running = self.metad.state.jobs().iter().filter(|(_, job)| job.state == JobState::Running);
-        running
-            .find(|(_, job)| matches!(job.kind, JobKind::MoveVolume { .. } | JobKind::PoolChange))
-            .map(|(id, _)| *id)
+        let mut running = self.metad.state.pending_jobs();
+        running.find(|job| matches!(job.kind(), JobKind::Move | JobKind::PoolChange)).map(|job| job.id)
     }
 }

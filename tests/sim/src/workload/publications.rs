@@ -13,7 +13,7 @@ use crate::counts::Operator;
 use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
 use cluster::Request;
-use cluster::features::publications::Publication;
+use cluster::stored::Publication;
 use node::{Event, ResumePoint};
 use proto::{ExportId, Span, Time};
 use schema::{rpc, v1};
@@ -68,7 +68,7 @@ impl World {
 
     /// Returns a host that has had the volume, and from which Kubernetes has taken it completely.
     fn former_host(&self, volume: usize) -> Option<usize> {
-        let published = self.publication_of(volume).map(|own| own.hosts).unwrap_or_default();
+        let published = self.publication_of(volume).map(|own| own.hosts.0).unwrap_or_default();
         let (_, device) = self.devices.iter().enumerate().rfind(|(index, device)| {
             (device.volume, device.role) == (volume, Role::Removed)
                 && !device.awaits_fence

@@ -7,13 +7,15 @@ use crate::cluster::metad::wall_ms;
 use crate::counts::{Fault, Operator};
 use crate::workload::operator::SnapshotRow;
 use crate::world::World;
-use cluster::features::projects::{CatalogOp, Config, Property, Value};
+use cluster::Request;
+use cluster::features::projects::property_edits;
 use cluster::features::rewind::rewind_window_ms;
 use cluster::service::ServiceEvent;
-use cluster::{Op, Request};
+use cluster::stored::{ViewId, VolumeSet};
+use proto::RequestId;
 use proto::text::format_minute;
-use proto::{BranchId, Generation, RequestId};
 use schedule::calendar::MINUTE;
+use schema::properties::{Property, Value};
 use schema::{rpc, v1};
 
 /// How long a minute lasts. A run is shorter than a real one.
@@ -88,18 +90,15 @@ impl World {
         let Some((volume, _)) = self.metad.state.volume_named(&name) else { return };
         let group = (self.scenario.operator.groups > 0).then(|| Value::Name("all".into()));
         let window = is_on.then_some(Value::Number(self.scenario.rewind_window.as_millis()));
-        let config = Config {
-            properties: [(Property::Rewind, window), (Property::RewindGroup, group)].into(),
-            ..Config::default()
-        };
+        let edits = property_edits(&[(Property::Rewind, window), (Property::RewindGroup, group)].into());
         // `SetVolume` refuses a window of less than a minute, but points must expire within a run.
-        self.submit_op(Op::Catalog(CatalogOp::Configure { volume, change: Default::default(), config }));
+        self.submit_op(VolumeSet { volume, edits, ..Default::default() }.into());
     }
 
     /// Tells the checker of the points that the newest command has begun. Their ID is its log index.
-    pub fn points_begun(&mut self, heads: &[(BranchId, Generation)]) {
+    pub fn points_begun(&mut self, heads: &[ViewId]) {
         self.counts.operator(Operator::Minute);
-        if heads.iter().all(|head| self.is_checked_view(*head)) {
+        if heads.iter().all(|head| self.is_checked_view(head.key())) {
             self.record_snapshot_request(format!("~{}", self.metad.state.applied().0), heads.len());
         }
     }

@@ -4,10 +4,10 @@ use crate::cluster::net::{HostIndex, node_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, START, Scheduled, World};
-use cluster::Op;
-use cluster::core::membership::settings::Setting;
+use cluster::stored::setting_set::Setting;
+use cluster::stored::{ClusterInit, DriveAdd, LevelRaise, NodeAdd};
 use proto::limits::LEASE_EXPIRY_WAIT;
-use proto::{Span, Time};
+use proto::{PublicKeyId, Span, Time};
 use schema::{rpc, v1};
 use store::FormatParams;
 
@@ -18,36 +18,32 @@ impl World {
     /// Formats the drives, registers nodes and drives with metad, and schedules the processes to start.
     pub fn create_cluster(&mut self) {
         let cluster = self.metad.cluster();
-        self.metad.apply_directly(Op::ClusterInit { cluster, name: "sim".into() });
+        self.metad.apply_directly(ClusterInit { cluster, name: "sim".into() });
         for i in 0..self.hosts.len() {
             let name = format!("n{}", i + 1);
             let address = format!("{name}:1");
-            let identity = i as u128 + 1;
+            let identity = PublicKeyId(i as u128 + 1);
             let has_zones = self.scenario.pools.is_some_and(|pools| pools.zones);
             let zone = if has_zones { format!("z{}", i % 3) } else { String::new() };
-            self.metad.apply_directly(Op::NodeAdd { name, zone, address, identity });
+            self.metad.apply_directly(NodeAdd { name, zone, address, identity });
             self.create_drives(i);
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
-        self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
+        self.metad.apply_directly(LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
         self.create_pools();
         self.choose_rebuild_pace();
         if let Some(bytes) = self.scenario.block_map {
-            self.metad.apply_directly(Op::SettingSet { setting: cluster::Setting::BlockMap(bytes) });
+            self.metad.set(Setting::BlockMap(bytes));
         }
         if let Some(d) = self.scenario.down_out {
-            self.metad.apply_directly(Op::SettingSet { setting: Setting::DownOut(d.as_millis()) });
+            self.metad.set(Setting::DownOut(d.as_millis()));
         }
         if self.scenario.operator.clones > 0 {
-            self.metad.apply_directly(Op::SettingSet {
-                setting: cluster::Setting::Trash(self.scenario.operator.trash.as_millis()),
-            });
+            self.metad.set(Setting::Trash(self.scenario.operator.trash.as_millis()));
         }
-        self.metad.apply_directly(Op::SettingSet {
-            setting: cluster::Setting::Scrub(self.scenario.scrub.as_millis()),
-        });
+        self.metad.set(Setting::Scrub(self.scenario.scrub.as_millis()));
         // A fault lowers `full_percent`, which may not fall below `warn_percent`.
-        self.metad.apply_directly(Op::SettingSet { setting: cluster::Setting::WarnPercent(50) });
+        self.metad.set(Setting::WarnPercent(50));
         if self.scenario.drift.iter().any(|d| *d != 0) {
             self.counts.fault(Fault::ClockDrift);
         }
@@ -58,8 +54,9 @@ impl World {
     /// Sets each pace in a quarter of the seeds. The rest keep the default.
     fn choose_rebuild_pace(&mut self) {
         let choice = proto::checksum::xxh3(self.scenario.seed, b"rebuild_pace") % 4;
-        if let Some(&pace) = cluster::RebuildPace::ALL.get(choice as usize) {
-            self.metad.apply_directly(Op::SettingSet { setting: cluster::Setting::RebuildPace(pace) });
+        let paces = [v1::RebuildPace::Gentle, v1::RebuildPace::Balanced, v1::RebuildPace::Urgent];
+        if let Some(&pace) = paces.get(choice as usize) {
+            self.metad.set(Setting::RebuildPace(pace.into()));
         }
     }
 
@@ -73,7 +70,8 @@ impl World {
             let params =
                 FormatParams { size: capacity, cluster, node, drive, journal: Some(self.scenario.journal) };
             d.medium.format(&params).expect("the simulated drives can be formatted");
-            self.metad.apply_directly(Op::DriveAdd { node, drive, capacity, path: format!("/dev/sim{i}") });
+            let path = format!("/dev/sim{i}");
+            self.metad.apply_directly(DriveAdd { node, drive, capacity, path, pool: None, media: None });
         }
     }
 

@@ -3,11 +3,10 @@
 use super::web::WebEvent;
 use crate::roles::Rights;
 use proto::text::format_ms;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// An event that concerns access. Variants are stored by position, so new ones go at the end.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// An event that concerns access.
+#[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
 pub enum AccessEvent {
     TokenCreated { ttl_ms: u64, node_only: bool },
@@ -72,7 +71,7 @@ impl fmt::Display for AccessEvent {
 }
 
 errors::refusals! {
-    /// The reason why a change of access was refused. Variants are stored by position, so new ones go at the end.
+    /// The reason why a change of access was refused.
     pub enum AccessRefusal {
         /// A metad has presented a node-only token.
         NodeOnly => INVALID_JOIN_TOKEN {

@@ -13,12 +13,9 @@ mod verify;
 pub use messages::{METRICS, NBD_OPEN};
 pub use verify::{Defect, Verifier};
 
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
 /// The result of an action that has succeeded.
 pub const OK: &str = "ok";
@@ -43,7 +40,7 @@ pub fn hash(fields: &[&str]) -> Hash {
 }
 
 /// Who did what.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Entry {
     /// When, in Unix milliseconds.
     pub time_ms: u64,
@@ -79,7 +76,7 @@ fn clean(text: &str, max: usize) -> String {
 }
 
 /// An entry at its position in the log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     /// The position. The first record has number 1.
     pub number: u64,
@@ -104,7 +101,7 @@ impl Record {
 }
 
 /// The extent of a log and the hash of its last record. It is written as `FIRST-LENGTH:HASH`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Head {
     /// The number of old records that have been dropped.
     pub dropped: u64,
@@ -145,15 +142,6 @@ impl FromStr for Head {
         };
         parse().ok_or("expected FIRST-LAST:HASH, as `audit export` and `audit verify` print it")
     }
-}
-
-/// The audit log. Loading does not verify it, so that a damaged log cannot stop the cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct AuditLog {
-    /// The extent of the log and the hash of its last record.
-    pub head: Head,
-    /// The retained records by number. They are shared, because each dry run copies the state.
-    pub records: BTreeMap<u64, Arc<Record>>,
 }
 
 #[cfg(test)]

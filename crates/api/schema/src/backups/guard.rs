@@ -2,10 +2,10 @@
 //!
 //! `docs/decisions/0060-guarded-deletions.md` has the reasons.
 
-use serde::{Deserialize, Serialize};
+use crate::backups::state::BackupState;
+use crate::rows::{Period, Timeline};
+use proto::limits::JUMP_HOLD_MS;
 
-/// The prefix of the records of this module.
-pub const PREFIX: &str = "backup/guard/";
 /// The wall clock has jumped if it gains or loses more than this against the uptime between two commands. A
 /// restart of all metads loses up to a minute of uptime, which must stay below this limit.
 pub const JUMP_MIN_MS: u64 = 5 * 60_000;
@@ -18,28 +18,11 @@ pub fn is_in_future(date_ms: u64, wall_ms: u64) -> bool {
     date_ms > wall_ms.saturating_add(JUMP_MIN_MS)
 }
 
-/// The periods between the jumps of the cluster's wall clock, in Unix milliseconds. The record's name is empty.
-///
-/// It turns a date into an age that leaves out the jumps. For example, a snapshot is taken on 1 March, and the clock
-/// jumps from 3 March to 1 July. On 2 July, the snapshot is three days old.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Timeline {
-    /// The first and the last date of each earlier period, oldest first.
-    past: Vec<(u64, u64)>,
-    /// The first date of the current period.
-    pub(crate) start_ms: u64,
-}
-
 impl Timeline {
-    /// Returns a timeline in which nothing is older than `start_ms`.
-    #[must_use]
-    pub fn starting_at(start_ms: u64) -> Timeline {
-        Timeline { past: Vec::new(), start_ms }
-    }
-
     /// Ends the current period at `from_ms`, and begins the next at `to_ms`.
     pub fn jump(&mut self, from_ms: u64, to_ms: u64) {
-        self.past.push((std::mem::replace(&mut self.start_ms, to_ms), from_ms));
+        self.past.push(Period { start_ms: self.start_ms, end_ms: from_ms });
+        self.start_ms = to_ms;
         self.past.drain(..self.past.len().saturating_sub(PERIODS_MAX));
     }
 
@@ -48,7 +31,8 @@ impl Timeline {
     #[must_use]
     pub fn age_ms(&self, date_ms: u64, now_ms: u64) -> u64 {
         let mut age_ms = 0_u64;
-        for &(start, end) in self.past.iter().chain([&(self.start_ms, now_ms)]).rev() {
+        let current = Period { start_ms: self.start_ms, end_ms: now_ms };
+        for &Period { start_ms: start, end_ms: end } in self.past.iter().chain([&current]).rev() {
             if !is_in_future(date_ms, end) && !is_in_future(start, date_ms) {
                 return age_ms.saturating_add(end.saturating_sub(date_ms.max(start)));
             }
@@ -58,13 +42,21 @@ impl Timeline {
     }
 }
 
-/// Exists from a restore of the metadata until an administrator resumes the cluster. The restored rules, policies and
-/// trash may have been changed since their backup, so nothing deletes or overwrites by itself meanwhile. The record's
-/// name is empty.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Pause {
-    /// When the metadata was restored, in Unix milliseconds.
-    pub since_ms: u64,
+impl BackupState {
+    /// Returns whether backups, their snapshots and their pins may expire. They may not within an hour after a jump of the
+    /// clock. Nor may they during the pause after a restore of the metadata, whose policies may be outdated.
+    #[must_use]
+    pub fn may_expire(&self, now_ms: u64) -> bool {
+        let Timeline { past, start_ms } = &self.timeline;
+        let is_steady = past.is_empty() || now_ms.saturating_sub(*start_ms) >= JUMP_HOLD_MS;
+        is_steady && !self.is_paused
+    }
+
+    /// Returns [`Timeline::age_ms`] for the recorded jumps.
+    #[must_use]
+    pub fn age_ms(&self, date_ms: u64, now_ms: u64) -> u64 {
+        self.timeline.age_ms(date_ms, now_ms)
+    }
 }
 
 #[cfg(test)]
@@ -74,13 +66,26 @@ mod tests {
 
     #[test]
     fn an_age_leaves_out_the_jumps() {
-        let mut timeline = Timeline::starting_at(100 * DAY);
+        let mut timeline = Timeline { past: Vec::new(), start_ms: 100 * DAY };
         timeline.jump(103 * DAY, 500 * DAY);
         timeline.jump(502 * DAY, 10 * DAY);
         timeline.jump(11 * DAY, 106 * DAY);
         let age = |day| timeline.age_ms(day * DAY, 110 * DAY) / DAY;
         assert_eq!([107, 10, 501, 101].map(age), [3, 5, 6, 9]);
         assert_eq!([50, 900].map(age), [10, 0], "these dates are from no known period");
+    }
+
+    #[test]
+    fn nothing_expires_soon_after_a_jump_or_during_the_pause() {
+        let mut state = BackupState::default();
+        assert!(state.may_expire(0));
+        state.timeline.jump(DAY, 100 * DAY);
+        let steady_ms = 100 * DAY + JUMP_HOLD_MS;
+        assert!(!state.may_expire(steady_ms - 1));
+        assert!(state.may_expire(steady_ms));
+        assert_eq!(state.age_ms(0, steady_ms), DAY + JUMP_HOLD_MS);
+        state.is_paused = true;
+        assert!(!state.may_expire(steady_ms));
     }
 
     #[test]

@@ -1,8 +1,7 @@
-//! Converts between the records and the messages of the API, where both metad and its clients need that.
+//! Converts between the rows and the messages of the API, where both metad and its clients need that.
 
-use crate::backups::{CatalogEntry, DrillResult, RepositoryConfig, RepositorySecret};
-use crate::tiers::cache::Settings;
-use crate::tiers::{Action, Rule, Tier};
+use crate::rows::{CatalogEntry, DrillResult, RepositoryConfig, RepositorySecret};
+use crate::tiers::{Action, Tier};
 use crate::v1::{self, LifecycleAction, TierLevel};
 
 impl Tier {
@@ -39,60 +38,6 @@ impl Action {
     #[must_use]
     pub fn from_api(action: LifecycleAction) -> Option<Action> {
         Tier::ALL.into_iter().map(Action::Move).chain([Action::Delete]).find(|own| own.to_api() == action)
-    }
-}
-
-impl Rule {
-    /// Returns the rule in the API.
-    #[must_use]
-    pub fn to_api(&self, name: &str) -> v1::LifecycleRule {
-        v1::LifecycleRule {
-            name: name.into(),
-            action: self.action.to_api().into(),
-            from: self.from.map(Tier::to_api).unwrap_or_default().into(),
-            snapshots: self.snapshots,
-            pattern: self.pattern.clone(),
-            selector: self.selector.clone(),
-            min_age_ms: self.min_age_ms,
-            min_bytes: self.min_bytes,
-            max_accesses_per_day: self.max_accesses_per_day,
-            enabled: self.enabled,
-        }
-    }
-
-    /// Returns the rule with a `changed_ms` of 0, unless its action or its tier is unknown.
-    #[must_use]
-    pub fn from_api(rule: &v1::LifecycleRule) -> Option<Rule> {
-        Some(Rule {
-            action: Action::from_api(rule.action())?,
-            from: Tier::from_api(rule.from.try_into().ok()?),
-            snapshots: rule.snapshots,
-            pattern: rule.pattern.clone(),
-            selector: rule.selector.clone(),
-            min_age_ms: rule.min_age_ms,
-            min_bytes: rule.min_bytes,
-            max_accesses_per_day: rule.max_accesses_per_day,
-            enabled: rule.enabled,
-            changed_ms: 0,
-        })
-    }
-}
-
-impl Settings {
-    /// Returns the settings in the API.
-    #[must_use]
-    pub fn to_api(&self) -> v1::CacheConfig {
-        let Settings { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts, .. } =
-            self.clone();
-        v1::CacheConfig { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts }
-    }
-
-    /// Returns the settings with a `generation` of 0.
-    #[must_use]
-    pub fn from_api(config: v1::CacheConfig) -> Settings {
-        let v1::CacheConfig { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts } =
-            config;
-        Settings { max_bytes, max_entries, ttl_ms, compress, read_ahead_bytes, redis_hosts, generation: 0 }
     }
 }
 

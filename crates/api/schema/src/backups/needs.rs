@@ -1,37 +1,69 @@
 //! The things that every node needs, and the nodes that lack them.
 
-use crate::backups::{DaemonStatus, Need, Policy, Records, RepositoryConfig};
-use crate::tiers::cache::Settings;
-use errors::Failure;
+use crate::backups::state::BackupTables;
+use crate::rows::{BackupPolicy, DaemonStatus, Need, NeedKind, ReadCache, RepositoryConfig};
+use crate::v1::ErrorDetail;
 use std::collections::BTreeMap;
+use std::fmt;
 
-impl Records {
-    /// Returns what every node needs, with the version of the newest record that names it.
+impl Need {
+    /// Returns the need for the repository with this name.
+    #[must_use]
+    pub fn repository(name: &str) -> Need {
+        Need { kind: NeedKind::Repository.into(), name: name.into() }
+    }
+
+    /// Returns the need for the hook with this name.
+    #[must_use]
+    pub fn hook(name: &str) -> Need {
+        Need { kind: NeedKind::Hook.into(), name: name.into() }
+    }
+
+    /// Returns the need for the Redis server at this address.
+    #[must_use]
+    pub fn redis(address: &str) -> Need {
+        Need { kind: NeedKind::Redis.into(), name: address.into() }
+    }
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let noun = match self.kind() {
+            NeedKind::Repository => "repository",
+            NeedKind::Hook => "hook",
+            NeedKind::Redis => "Redis server",
+        };
+        write!(f, "{noun} {}", self.name)
+    }
+}
+
+impl BackupTables {
+    /// Returns what every node needs, with the version of the newest row that names it.
     #[must_use]
     pub fn needs(&self) -> BTreeMap<Need, u64> {
         let mut needs = BTreeMap::<Need, u64>::new();
         for (name, config) in self.named::<RepositoryConfig>() {
             if config.connected || !config.id.is_empty() {
-                needs.insert(Need::Repository(name.into()), self.version::<RepositoryConfig>(name));
+                needs.insert(Need::repository(name), self.version::<RepositoryConfig>(name));
             }
         }
-        for (name, policy) in self.named::<Policy>() {
+        for (name, policy) in self.named::<BackupPolicy>() {
             let hooks = policy.hooks.iter().flat_map(|hooks| [&hooks.freeze, &hooks.thaw]);
             for hook in hooks.chain(policy.drills.iter().map(|drills| &drills.command)).flatten() {
-                let version = needs.entry(Need::Hook(hook.clone())).or_default();
-                *version = self.version::<Policy>(name).max(*version);
+                let version = needs.entry(Need::hook(hook)).or_default();
+                *version = self.version::<BackupPolicy>(name).max(*version);
             }
         }
-        if let Some(cache) = self.find::<Settings>("").filter(|cache| cache.max_bytes > 0) {
-            let version = self.version::<Settings>("");
-            needs.extend(cache.redis_hosts.iter().map(|host| (Need::Redis(host.clone()), version)));
+        if let Some(cache) = self.find::<ReadCache>("").filter(|cache| cache.config.max_bytes > 0) {
+            let version = self.version::<ReadCache>("");
+            needs.extend(cache.config.redis_hosts.iter().map(|host| (Need::redis(host), version)));
         }
         needs
     }
 
     /// Returns the nodes on which the latest check of `need` has failed, and why.
     #[must_use]
-    pub fn lacking(&self, need: &Need) -> Vec<(&str, &Failure)> {
+    pub fn lacking(&self, need: &Need) -> Vec<(&str, &ErrorDetail)> {
         self.named::<DaemonStatus>()
             .filter(|(_, daemon)| !daemon.stopped)
             .filter_map(|(node, daemon)| {

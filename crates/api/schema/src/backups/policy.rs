@@ -1,85 +1,22 @@
 //! Backup policies: which volumes are backed up when, and for how long the backups are retained.
 
 use crate::backups::guard::is_in_future;
+use crate::rows::{BackupPolicy, PolicyStatus};
 use crate::selector::Selector;
 use crate::{claim, v1};
 use errors::Failure;
-use schedule::{Retention, Schedule};
-use serde::{Deserialize, Serialize};
+use schedule::Retention;
 
 /// The longest name of a repository, a policy or a hook. It leaves room for them in labels and snapshot names.
 const NAME_MAX: usize = 64;
 
-/// A backup policy. The record's name is the policy's.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Policy {
-    /// The repository that receives the backups.
-    pub repository: String,
-    /// A volume's name must match one of these patterns, unless there are none. See [`matches_pattern`].
-    pub volumes: Vec<String>,
-    /// A volume's labels must match this selector.
-    pub selector: Option<String>,
-    /// Whether all volumes are snapshotted at the same instant. Those of one rewind group always are.
-    pub group: bool,
-    /// When the policy runs.
-    pub schedule: Schedule,
-    /// Which backups of each volume are retained in the repository. If no rule is set, all are.
-    pub keep: Retention,
-    /// How many of the policy's snapshots of each volume are retained in the cluster. The base of the next
-    /// incremental backup is always retained.
-    pub keep_local: u32,
-    /// The hooks that run around the snapshot.
-    pub hooks: Option<Hooks>,
-    /// The restore drills.
-    pub drills: Option<Drills>,
-    /// The limit on the bytes per second of each task. The repository's limit applies too.
-    pub bwlimit: Option<u64>,
-    /// When the policy was created, in Unix milliseconds. It first runs at the next scheduled time.
-    pub created_ms: u64,
-}
-
-/// The executables that bring an application into a consistent state for a snapshot, by their names in the hooks
-/// directory.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Hooks {
-    /// Runs before the snapshot. If it fails, so does the backup.
-    pub freeze: Option<String>,
-    /// Runs after the snapshot, and also if the freeze or the snapshot has failed.
-    pub thaw: Option<String>,
-    /// How long each may run, in milliseconds.
-    pub timeout_ms: u64,
-}
-
-/// The restore drills of a policy.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Drills {
-    /// When the newest backup of each volume is restored.
-    pub schedule: Schedule,
-    /// The name of an executable in the hooks directory that checks the restored volume.
-    pub command: Option<String>,
-    /// How long it may run, in milliseconds.
-    pub timeout_ms: u64,
-}
-
-/// The latest runs of a policy. The record has the policy's name, and exists from the first run.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PolicyStatus {
-    /// When backups were last started, in Unix milliseconds, or 0.
-    pub run_ms: u64,
-    /// When drills were last started, in Unix milliseconds, or 0.
-    pub drill_ms: u64,
-    /// The volumes that the latest run selected, without those that have since been deleted.
-    pub volumes: Vec<String>,
-    /// How many of them, counting from the end, still need a task. One Raft command holds only so many.
-    pub unsubmitted: usize,
-    /// The IDs of the volumes that any run has selected. The cluster warns if no policy selects one of them any more.
-    pub covered: std::collections::BTreeSet<u64>,
-}
-
-impl Policy {
+impl BackupPolicy {
+    /// Checks the selector and the names of the hooks.
+    ///
+    /// # Errors
+    ///
     /// Returns a clause that describes the first invalid setting.
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), String> {
         if let Some(selector) = &self.selector {
             selector.parse::<Selector>().map_err(|error| error.to_string())?;
         }
@@ -104,7 +41,7 @@ impl Policy {
             selector.as_ref().is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.matches(volume)))
         };
         let selected = volumes.iter().filter(|volume| {
-            Policy::can_select(volume) && self.matches_name(&volume.name) && has_labels(volume)
+            BackupPolicy::can_select(volume) && self.matches_name(&volume.name) && has_labels(volume)
         });
         selected.map(|volume| volume.name.clone()).collect()
     }
@@ -119,7 +56,7 @@ impl Policy {
         let keys = [claim::NAMESPACE, claim::NAME];
         let missed = volumes.iter().filter(|volume| {
             claim::is_volume_name(&volume.name)
-                && Policy::can_select(volume)
+                && BackupPolicy::can_select(volume)
                 && self.matches_name(&volume.name)
                 && keys.iter().any(|key| selector.contains(*key) && !volume.labels.contains_key(*key))
         });
@@ -140,11 +77,11 @@ impl Policy {
         ))
     }
 
-    /// Warns of the first policy that fails [`Policy::check_claims`], because a volume without those labels has since
-    /// appeared. Backing that volume up instead could copy one tenant's data to another's repository.
+    /// Warns of the first policy that fails [`BackupPolicy::check_claims`], because a volume without those labels has
+    /// since appeared. Backing that volume up instead could copy one tenant's data to another's repository.
     #[must_use]
     pub fn claims_warning<'a>(
-        policies: impl Iterator<Item = (&'a str, &'a Policy)>,
+        policies: impl Iterator<Item = (&'a str, &'a BackupPolicy)>,
         volumes: impl FnOnce() -> Vec<v1::VolumeSummary>,
     ) -> Option<v1::HealthCheck> {
         let volumes = std::cell::LazyCell::new(volumes);
@@ -187,7 +124,7 @@ impl Policy {
 pub struct Preset {
     /// Its name.
     pub name: &'static str,
-    /// The text of its [`Schedule`].
+    /// The text of its [`schedule::Schedule`].
     pub schedule: &'static str,
     /// The backups that it retains.
     pub keep: Retention,
@@ -232,6 +169,7 @@ pub fn matches_pattern(pattern: &str, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use schedule::Schedule;
 
     #[test]
     fn a_pattern_must_match_the_whole_name() {

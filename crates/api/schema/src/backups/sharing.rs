@@ -1,24 +1,26 @@
 //! Which tasks use a repository, and how they share its bandwidth.
 //!
-//! Every daemon computes the shares from its copy of the records, so the limit needs no further messages.
+//! Every daemon computes the shares from its copy of the state, so the limit needs no further messages.
 
-use crate::backups::{Records, RepositoryConfig, TaskState, Work};
-use crate::tiers::{ColdVolume, Tier, TierConfig, TierWork};
+use crate::backups::state::BackupState;
+use crate::rows::task_work::Work;
+use crate::rows::{ArchiveWork, ColdVolume, RecallWork, RepositoryConfig, TierConfig};
+use crate::tiers::Tier;
+use crate::v1::JobState;
 
-impl Records {
+impl BackupState {
     /// Returns the repository that `work` uses. Unlike [`Work::repository`], this covers standbys and the cold tier.
     #[must_use]
     pub fn repository_of<'a>(&'a self, work: &'a Work) -> Option<&'a str> {
         let tier = || self.find::<TierConfig>(Tier::Cold.as_str()).map(|tier| tier.location.as_str());
         match work {
-            Work::Tier(
-                TierWork::Sync { repository, .. } | TierWork::Promote { repository, offline: false, .. },
-            ) => Some(repository.as_str()),
-            Work::Tier(TierWork::Archive { volume, .. } | TierWork::Recall { volume, .. }) => {
+            Work::Sync(work) => Some(work.repository.as_str()),
+            Work::Promote(work) if !work.offline => Some(work.repository.as_str()),
+            Work::Archive(ArchiveWork { volume, .. }) | Work::Recall(RecallWork { volume, .. }) => {
                 let cold = self.values::<ColdVolume>().find(|cold| cold.volume == *volume);
                 cold.map(|cold| cold.repository.as_str()).or_else(tier)
             }
-            Work::Tier(TierWork::ArchiveSnapshot { .. }) => tier(),
+            Work::ArchiveSnapshot(_) => tier(),
             _ => work.repository(),
         }
     }
@@ -26,9 +28,8 @@ impl Records {
     /// Returns whether a task is checking a new way to reach the repository.
     #[must_use]
     pub fn is_connecting(&self, repository: &str) -> bool {
-        self.pending_tasks().any(|task| {
-            matches!(task.work, Work::Connect { .. }) && task.work.repository() == Some(repository)
-        })
+        self.pending_tasks()
+            .any(|task| matches!(task.work, Work::Connect(_)) && task.work.repository() == Some(repository))
     }
 
     /// Returns whether `work` must not run now. A change of address first stops all other tasks of its repository,
@@ -36,12 +37,12 @@ impl Records {
     #[must_use]
     pub fn must_yield(&self, work: &Work) -> bool {
         let Some(repository) = self.repository_of(work) else { return false };
-        if !matches!(work, Work::Connect { .. }) {
+        if !matches!(work, Work::Connect(_)) {
             return self.is_connecting(repository);
         }
         self.pending_tasks().any(|task| {
-            task.state == TaskState::Running
-                && !task.cancel
+            task.state() == JobState::Running
+                && !task.cancel_requested
                 && task.work != *work
                 && self.repository_of(&task.work) == Some(repository)
         })
@@ -53,7 +54,7 @@ impl Records {
     pub fn bandwidth_share(&self, repository: &str) -> Option<u64> {
         let mut left = self.find::<RepositoryConfig>(repository)?.bwlimit.filter(|limit| *limit > 0)?;
         let running = self.pending_tasks().filter(|task| {
-            task.state == TaskState::Running && self.repository_of(&task.work) == Some(repository)
+            task.state() == JobState::Running && self.repository_of(&task.work) == Some(repository)
         });
         let mut limits = Vec::from_iter(running.map(|task| own_limit(&task.work)));
         limits.sort_unstable();
@@ -82,42 +83,46 @@ fn own_limit(work: &Work) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backups::{BackupWork, Record, Task, TaskId};
+    use crate::backups::state::{SharedRow, Task};
+    use crate::rows::{BackupWork, ConnectWork, ScanWork};
+    use proto::JobId;
+
+    fn add_task(backups: &mut BackupState, id: u64, work: Work, state: JobState) {
+        let mut task = Task::new(JobId(id), work, 0);
+        task.set_state(state);
+        backups.tasks.insert(task.id, task);
+    }
 
     #[test]
     fn the_running_tasks_of_a_repository_share_its_limit() {
-        let mut records = Records::default();
+        let mut backups = BackupState::default();
         let config = RepositoryConfig { bwlimit: Some(900), ..Default::default() };
-        records.insert(&RepositoryConfig::key("r"), &config.encode(), 1);
+        backups.tables.put(&config.to_row("r")).unwrap();
         for (id, repository, state, bwlimit, share) in [
-            (1, "r", TaskState::Running, None, 900),
-            (2, "r", TaskState::Queued, None, 900),
-            (3, "other", TaskState::Running, None, 900),
-            (4, "r", TaskState::Running, Some(0), 450),
-            (5, "r", TaskState::Running, Some(100), 400),
+            (1, "r", JobState::Running, None, 900),
+            (2, "r", JobState::Queued, None, 900),
+            (3, "other", JobState::Running, None, 900),
+            (4, "r", JobState::Running, Some(0), 450),
+            (5, "r", JobState::Running, Some(100), 400),
         ] {
             let work =
                 Work::Backup(BackupWork { repository: repository.into(), bwlimit, ..Default::default() });
-            let task = Task { state, ..Task::new(TaskId(id), work, 0) };
-            records.insert(&Task::key(&task.id.record_name()), &task.encode(), 1);
-            assert_eq!(records.bandwidth_share("r"), Some(share), "with task {id}");
+            add_task(&mut backups, id, work, state);
+            assert_eq!(backups.bandwidth_share("r"), Some(share), "with task {id}");
         }
-        assert_eq!(records.bandwidth_share("other"), None);
+        assert_eq!(backups.bandwidth_share("other"), None);
     }
 
     #[test]
     fn a_change_of_address_runs_alone() {
-        let scan = |name: &str| Work::Scan { repository: name.into() };
-        let connect = Work::Connect { repository: "r".into(), create: false };
-        for state in [TaskState::Running, TaskState::Queued] {
-            let tasks = [
-                Task { state, ..Task::new(TaskId(1), scan("r"), 0) },
-                Task::new(TaskId(2), connect.clone(), 0),
-            ];
-            let records =
-                Records::from_iter(tasks.map(|task| (Task::key(&task.id.record_name()), task.encode(), 1)));
-            assert!(records.must_yield(&scan("r")) && !records.must_yield(&scan("other")));
-            assert_eq!(records.must_yield(&connect), state == TaskState::Running);
+        let scan = |name: &str| Work::Scan(ScanWork { repository: name.into() });
+        let connect = Work::Connect(ConnectWork { repository: "r".into(), create: false });
+        for state in [JobState::Running, JobState::Queued] {
+            let mut backups = BackupState::default();
+            add_task(&mut backups, 1, scan("r"), state);
+            add_task(&mut backups, 2, connect.clone(), JobState::Queued);
+            assert!(backups.must_yield(&scan("r")) && !backups.must_yield(&scan("other")));
+            assert_eq!(backups.must_yield(&connect), state == JobState::Running);
         }
     }
 }

@@ -2,16 +2,13 @@
 //! a [limit](Property::is_limit), the lower of the last two applies, so that choosing a class cannot lift a project's
 //! limit.
 
-use super::{Definitions, property};
-use crate::properties::{Owner, Properties, Property, Value};
-use proto::names::project_of;
+use crate::properties::{Properties, Property, Value};
 use proto::qos::Limits;
-use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
 
 /// The origin of a volume's value.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
     /// Nothing sets the property.
     Default,
@@ -41,7 +38,16 @@ pub struct Layers<'a> {
     project: Option<(&'a str, &'a Properties)>,
 }
 
-impl Layers<'_> {
+impl<'a> Layers<'a> {
+    /// Combines a volume's own properties with the names and the properties of its class and its project.
+    pub fn new(
+        local: Option<&'a Properties>,
+        class: Option<(&'a str, Cow<'a, Properties>)>,
+        project: Option<(&'a str, &'a Properties)>,
+    ) -> Self {
+        Layers { local, class, project }
+    }
+
     /// Returns the effective value and its origin, if anything sets the property.
     pub fn get(&self, property: Property) -> Option<(&Value, Source)> {
         if let Some(value) = self.local.and_then(|local| local.get(&property)) {
@@ -105,32 +111,4 @@ const REQUIRED: &str = "required";
 /// Returns whether a class or project with these properties requires encryption.
 pub fn is_required(properties: &Properties) -> bool {
     properties.get(&Property::Encryption).and_then(Value::name) == Some(REQUIRED)
-}
-
-impl Definitions {
-    /// Returns the properties of a class, which may be a preset.
-    pub fn class_named(&self, name: &str) -> Option<Cow<'_, Properties>> {
-        let stored = self.classes.get(name).map(|class| Cow::Borrowed(&class.properties));
-        stored.or_else(|| property::preset(name).map(Cow::Owned))
-    }
-
-    /// Returns the layers of a volume that has this name and these own properties.
-    pub fn layers<'a>(&'a self, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
-        let class = local.and_then(|local| local.get(&Property::Class)?.name());
-        Layers {
-            local,
-            class: class.and_then(|name| Some((name, self.class_named(name)?))),
-            project: project_of(name).and_then(|name| Some((name, &self.projects.get(name)?.properties))),
-        }
-    }
-
-    /// Returns the projects and classes that set `property` to `name`, as `project NAME` or `class NAME`.
-    pub fn naming(&self, property: Property, name: &str) -> Vec<String> {
-        let all = [(Owner::Project, &self.projects), (Owner::Class, &self.classes)];
-        let all =
-            all.into_iter().flat_map(|(owner, all)| all.iter().map(move |(user, row)| (owner, user, row)));
-        all.filter(|(.., row)| row.properties.get(&property).and_then(Value::name) == Some(name))
-            .map(|(owner, user, _)| format!("{owner} {user}"))
-            .collect()
-    }
 }

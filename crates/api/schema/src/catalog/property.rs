@@ -1,6 +1,8 @@
 //! Parses the properties of a request, and defines the preset classes. [`crate::properties`] has the table.
 
-use super::{CatalogRefusal, Edits, Owner, Properties, Property, Value};
+use super::CatalogRefusal;
+use crate::properties::{Edits, Properties, Property, Value};
+use crate::rows::Owner;
 
 /// Parses the keys and values of a request. The value `inherit` removes a property, and `-` may stand for `_` in a key.
 ///

@@ -1,16 +1,16 @@
 //! The events and refusals of the catalog, and their wording.
 
-use super::{Owner, Property, Source};
-use crate::properties::{Change, exact_size};
+use super::Source;
+use crate::properties::{Change, Property, exact_size};
+use crate::rows::Owner;
 use proto::text::format_size;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The number of users that a refusal names.
 const USERS_SHOWN: usize = 5;
 
-/// An event. Variants are stored by position, so new ones go at the end.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// An event.
+#[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
 pub enum CatalogEvent {
     Defined { owner: Owner, name: String, is_new: bool, settings: Vec<String> },
@@ -40,7 +40,7 @@ impl fmt::Display for CatalogEvent {
 }
 
 errors::refusals! {
-    /// A refusal. Variants are stored by position, so new ones go at the end. Sizes are in bytes.
+    /// A refusal. Sizes are in bytes.
     pub enum CatalogRefusal {
         /// An `owner` has no such property.
         UnknownProperty { owner: Owner, key: String } => UNKNOWN_PROPERTY {

@@ -1,10 +1,10 @@
-//! Gives each stored event its message, and the kind by which clients filter it.
+//! Gives each event its message, and the kind by which clients filter it.
 
 use crate::access::AccessEvent;
 use crate::access::login::LoginEvent;
 use crate::access::web::WebEvent;
 use crate::catalog::CatalogEvent;
-use crate::properties::Owner;
+use crate::rows::Owner;
 use crate::v1;
 
 /// Declares an enum of events, each with its fields and its message. An event has the `Kind` with its own name, unless
@@ -18,7 +18,7 @@ macro_rules! events {
         )+}
     ) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+        #[derive(Clone, PartialEq, Eq, Debug)]
         #[expect(missing_docs, reason = "the message describes each variant")]
         pub enum $name {
             $($variant $({ $($field: $type),+ })? $(($inner_type))?,)+

@@ -3,24 +3,24 @@
 mod kinds;
 mod parts;
 
-pub use parts::{KeyEvent, PoolEvent, ProvisioningEvent, RecordEvent};
+pub use parts::{KeyEvent, PoolEvent, ProvisioningEvent};
 
 use crate::access::AccessEvent;
 use crate::catalog::CatalogEvent;
 use crate::event::kinds::events;
+use crate::rows::{DownCause, Fill, NewEvent};
 use crate::v1::{EventKind as Kind, Severity};
 use proto::compat::FeatureLevel;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::JUMP_HOLD_MS;
 use proto::text::{count as counted, format_date, format_ms, format_size};
 use proto::{BranchId, DriveId, Epoch};
-use serde::{Deserialize, Serialize};
 
 events! {
     /// An event. Its message shows the meaning of each field.
     ///
     /// Objects, including nodes, are given by the names that they had at the time. `forced` holds the
-    /// administrator's reason. Variants are stored by position, so new ones go at the end.
+    /// administrator's reason. The log stores only the kind, the severity and the message.
     pub enum EventKind {
         ClusterCreated { name: String } => format!("Created cluster {name}"),
         SettingChanged { key: String, value: String } => format!("Set {key} to {value}"),
@@ -91,10 +91,10 @@ events! {
         Released { name: String, epoch: Epoch } => {
             format!("Volume {name}: released the session of epoch {}", epoch.0)
         },
-        Stale { branch: BranchId, name: String, drive: DriveId, chunks: u32, cause: ChangeCause } => {
+        Stale { name: String, drive: DriveId, chunks: u32, cause: ChangeCause } => {
             format!("Volume {name}: {} on drive {drive} became stale: {}", counted(chunks, "replica"), cause_text(*cause))
         },
-        InSync { branch: BranchId, name: String, drive: DriveId, chunks: u32 } => {
+        InSync { name: String, drive: DriveId, chunks: u32 } => {
             format!("Volume {name}: {} on drive {drive} became in-sync", counted(chunks, "replica"))
         },
         PlacementRetried { name: String, failed: Vec<DriveId>, chunks: u32 } => format!(
@@ -145,7 +145,7 @@ events! {
                 if *discard { ", discarding data beyond the new size" } else { ", if no data is beyond the new size" };
             format!("Shrinking volume {name} from {from} to {to} bytes{condition}")
         },
-        DriveUsage { drive: DriveId, node: String, fill: Option<Fill>, percent: u8 } => match fill {
+        DriveUsage { drive: DriveId, node: String, fill: Option<Fill>, percent: u32 } => match fill {
             Some(Fill::Full) => format!("Drive {drive} on node {node} is {percent}% full and refuses allocations"),
             Some(_) => format!("Drive {drive} on node {node} is {percent}% full"),
             None => format!("Drive {drive} on node {node} is below all usage thresholds: {percent}% used"),
@@ -164,7 +164,7 @@ events! {
         ReplicaDiffers { name: String, drive: DriveId } => {
             format!("Volume {name}: verification found that the replica on drive {drive} differs")
         },
-        MetadataRestored { lineage: u8 } => {
+        MetadataRestored { lineage: u32 } => {
             format!("Restored metadata (lineage {lineage}); volumes are frozen until their drives report")
         },
         Unfrozen { name: String } => format!("Volume {name} is unfrozen: its drives have reported"),
@@ -206,7 +206,6 @@ events! {
         Catalog(event: CatalogEvent) as event.into() => event.to_string(),
         Pools(event: PoolEvent) as event.into() => event.to_string(),
         Keys(event: KeyEvent) as event.into() => event.to_string(),
-        Record(event: RecordEvent) as event.kind.parse().unwrap_or_default() => event.text.clone(),
         NodeRenamed { from: String, to: String } => format!("Renamed node {from} to {to}"),
         DriveMoved { drive: DriveId, from: String, to: String } => {
             format!("Drive {drive} has moved from node {from} to node {to}")
@@ -251,9 +250,36 @@ impl EventKind {
                 Severity::Warn
             }
             EventKind::Detached { clean: false, .. } => Severity::Warn,
-            EventKind::Record(event) if event.is_warning => Severity::Warn,
             _ => Severity::Info,
         }
+    }
+}
+
+impl From<EventKind> for NewEvent {
+    fn from(event: EventKind) -> NewEvent {
+        NewEvent {
+            kind: Kind::from(&event).into(),
+            severity: event.severity().into(),
+            text: event.to_string(),
+        }
+    }
+}
+
+impl NewEvent {
+    /// The longest text that [`NewEvent::info`] keeps, in bytes.
+    pub const TEXT_MAX: usize = 1000;
+
+    /// Returns an event that needs no attention. `text` is reduced to one line of limited length.
+    #[must_use]
+    pub fn info(kind: Kind, text: &str) -> NewEvent {
+        let text = text[..text.floor_char_boundary(Self::TEXT_MAX)].replace(char::is_control, " ");
+        NewEvent { kind: kind.into(), severity: Severity::Info.into(), text }
+    }
+
+    /// Like [`NewEvent::info`], for an event that needs attention.
+    #[must_use]
+    pub fn warning(kind: Kind, text: &str) -> NewEvent {
+        NewEvent { severity: Severity::Warn.into(), ..NewEvent::info(kind, text) }
     }
 }
 
@@ -275,26 +301,4 @@ pub fn cause_text(cause: ChangeCause) -> &'static str {
         ChangeCause::Removed => "the replica is no longer needed",
         ChangeCause::Withdrawn => "a membership change was withdrawn",
     }
-}
-
-/// The reason why a node was marked down.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum DownCause {
-    /// The leader received no heartbeat for the whole `node_dead` timeout.
-    NoHeartbeat,
-    /// The node reaches fewer than half of its peers over the data network.
-    Isolated,
-    /// blockd was shut down cleanly.
-    Stopped,
-}
-
-/// The usage level of a drive, relative to the thresholds in `Settings`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Fill {
-    /// At or above `warn_percent`.
-    Warn,
-    /// At or above `critical_percent`.
-    Critical,
-    /// At or above `full_percent`. Guest writes cannot allocate space on the drive.
-    Full,
 }

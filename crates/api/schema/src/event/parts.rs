@@ -1,15 +1,14 @@
-//! The events of encryption, pools, publications and backups.
+//! The events of encryption, pools and publications.
 
 use crate::event::kinds::events;
-use crate::placement::{Media, Placement};
-use crate::v1::EventKind as Kind;
+use crate::rows::Placement;
+use crate::v1::{EventKind as Kind, Media};
 use proto::DriveId;
 use proto::keys::DataKeyId;
 use proto::text::{abbreviate, count as counted};
-use serde::{Deserialize, Serialize};
 
 events! {
-    /// An event. Variants are stored by position, so new ones go at the end.
+    /// An event that concerns data keys.
     pub enum KeyEvent {
         Rewrapped { count: u64, wrapping_key: String } as Kind::KeysRewrapped => {
             format!("Wrapped {} with {wrapping_key}", counted(*count, "data key"))
@@ -23,7 +22,7 @@ events! {
 }
 
 events! {
-    /// An event. Variants are stored by position, so new ones go at the end.
+    /// An event that concerns pools or placements.
     pub enum PoolEvent {
         Created { pool: String } as Kind::PoolCreated => format!("Created pool {pool}"),
         Deleted { pool: String } as Kind::PoolDeleted => format!("Deleted pool {pool}"),
@@ -45,7 +44,7 @@ events! {
 }
 
 events! {
-    /// An event. Variants are stored by position, so new ones go at the end.
+    /// An event that concerns a published volume.
     pub enum ProvisioningEvent {
         Published { name: String, host: String, read_only: bool } as Kind::VolumePublished => {
             format!("Published volume {name} to host {host}{}", if *read_only { " (read-only)" } else { "" })
@@ -60,15 +59,4 @@ events! {
             format!("Host {to} has begun to write volume {name}, so host {from} is fenced: only one host can write")
         },
     }
-}
-
-/// An event that a client has reported with a commit.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RecordEvent {
-    /// The name by which clients filter events, such as `BackupFailed`.
-    pub kind: String,
-    /// The message.
-    pub text: String,
-    /// Whether it needs attention.
-    pub is_warning: bool,
 }

@@ -7,10 +7,9 @@ mod value;
 
 pub use value::{Syntax, Value, exact_size};
 
-use Owner::{Class, Project, Volume};
+use crate::rows::Owner::{self, Class, Project, Volume};
 use proto::compat::FeatureLevel;
 use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -25,17 +24,6 @@ const EXPIRY_MAX_MS: u64 = 36_500 * 86_400_000;
 const REWIND_MAX_MS: u64 = 48 * 3_600_000;
 /// Each new metad leader starts the wait again, so a much longer one might never end.
 const FOLLOW_MAX_MS: u64 = 24 * 3_600_000;
-
-/// The kinds of object that have properties.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Owner {
-    /// A project.
-    Project,
-    /// A class.
-    Class,
-    /// A volume.
-    Volume,
-}
 
 impl Owner {
     /// Returns the noun for the start of a sentence.
@@ -117,7 +105,7 @@ const USUAL: Spec = Spec {
 macro_rules! properties {
     ($($(#[doc = $doc:literal])+ $name:ident = $key:literal { $($field:ident: $value:expr,)+ })+) => {
         /// A property of a volume, a class or a project.
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Property {
             $($(#[doc = $doc])+ $name,)+
         }
@@ -138,7 +126,7 @@ macro_rules! properties {
     };
 }
 
-// Properties are stored by position, so new ones go at the end, with the level of the next release.
+// Properties are stored under their keys, so a key never changes. A new one has the level of the next release.
 properties! {
     /// The volume's class, or a project's default class.
     Class = "class" {
@@ -394,7 +382,7 @@ impl Property {
 }
 
 /// The properties that an object sets.
-pub type Properties = BTreeMap<Property, Value>;
+pub type Properties = proto::SortedMap<Property, Value>;
 
 /// Changes of [`Properties`]. `None` removes a property, so that it is inherited again.
 pub type Edits = BTreeMap<Property, Option<Value>>;

@@ -1,7 +1,6 @@
 //! The values of properties, and their text.
 
 use proto::text::{format_duration, parse_duration, parse_size};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,9 +8,10 @@ use std::time::Duration;
 const NAMES_MAX: usize = 64;
 
 /// The value of a property.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Value {
     /// No limit, no policy and so on. It overrides an inherited value.
+    #[default]
     None,
     /// An amount in the unit of its property.
     Number(u64),

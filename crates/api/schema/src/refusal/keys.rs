@@ -4,7 +4,7 @@ use crate::catalog::Source;
 use proto::keys::DataKeyId;
 
 errors::refusals! {
-    /// A refusal. Variants are stored by position, so new ones go at the end.
+    /// A refusal that concerns encryption.
     pub enum KeyRefusal {
         /// The new volume is to be encrypted, and the request brings no key. metad's I/O layer then generates one and
         /// repeats the request, so clients never see this refusal.

@@ -22,10 +22,9 @@ use proto::compat::{Build, FeatureLevel};
 use proto::names::NameError;
 use proto::text::{abbreviate, count as counted, format_date, format_size};
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId};
-use serde::{Deserialize, Serialize};
 
 /// The kind of object that a refusal is about.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ObjectKind {
     /// A volume that is not in the trash.
     Volume,
@@ -63,8 +62,8 @@ impl ObjectKind {
 errors::refusals! {
     /// The reason why an administrative request was refused.
     ///
-    /// `name` is the name of the object concerned, and sizes are in bytes. Refusals are stored in the response
-    /// cache by position, so new variants go at the end.
+    /// `name` is the name of the object concerned, and sizes are in bytes. The response cache stores only the code and
+    /// the texts, so a retry gets [`AdminRefusal::Leader`]. To recognize a refusal, compare its [`AdminRefusal::code`].
     pub enum AdminRefusal {
         // The cluster.
         /// The cluster has not been initialized.
@@ -636,10 +635,9 @@ errors::refusals! {
         Pools(refusal: PoolRefusal) => refusal.failure(),
         /// A request broke a rule of encryption.
         Keys(refusal: KeyRefusal) => refusal.failure(),
-        /// A commit of records was refused, or a volume is held.
+        /// A change of versioned rows was refused, or a volume is held or in use.
         Record(refusal: RecordRefusal) => refusal.failure(),
-        /// The leader has refused a request without proposing a command. This variant is never stored.
-        #[serde(skip)]
+        /// A refusal that has no variant of its own, or that comes from the response cache.
         Leader(failure: Box<Failure>) => Failure::clone(failure),
     }
 }

@@ -1,11 +1,12 @@
 //! The refusals that concern pools and placements.
 
-use crate::placement::{FailureDomain, Placement};
+use crate::rows::Placement;
+use crate::v1::FailureDomain;
 use proto::DriveId;
 use proto::text::{abbreviate, count as counted, format_size};
 
 errors::refusals! {
-    /// A refusal. Variants are stored by position, so new ones go at the end.
+    /// A refusal that concerns pools or placements.
     pub enum PoolRefusal {
         /// No pool has this name.
         NoSuchPool { pool: String } => NOT_FOUND {
@@ -53,12 +54,12 @@ errors::refusals! {
         TooFewDomains { placement: Placement, need: u8, have: u32, full: u32 } => TOO_FEW_DOMAINS {
             message: format!(
                 "The volume needs {} with a usable drive in {placement}; available: {have}",
-                counted(need, &placement.domain.to_string())
+                counted(need, &placement.domain().to_string())
             ),
             cause: format!(
                 "each copy needs its own {}{}; drives that are full or accept no more replicas: {full}",
-                placement.domain,
-                if placement.domain == FailureDomain::Zone {
+                placement.domain(),
+                if placement.domain() == FailureDomain::Zone {
                     ", and nodes without a zone do not count"
                 } else {
                     ""
@@ -71,7 +72,7 @@ errors::refusals! {
             message: format!("Volume {name} cannot do without these drives"),
             cause: format!(
                 "{placement} would be left with fewer than {}",
-                counted(need, &placement.domain.to_string())
+                counted(need, &placement.domain().to_string())
             ),
             fix: "move the volume first, or use --keep-data if it should change pools with its drives",
         }

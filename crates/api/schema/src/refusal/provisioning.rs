@@ -1,7 +1,7 @@
 //! The refusals that concern publications.
 
 errors::refusals! {
-    /// A refusal. Variants are stored by position, so new ones go at the end.
+    /// A refusal that concerns a published volume.
     pub enum ProvisioningRefusal {
         /// The volume's publication to `host`, and possibly others, is in the way.
         Published { name: String, host: String, read_only: bool } => PUBLISHED {

@@ -1,17 +1,17 @@
-//! The refusals that concern records, holds and clients.
+//! The refusals that concern versioned rows, holds and clients.
 
 errors::refusals! {
-    /// A refusal. Variants are stored by position, so new ones go at the end.
+    /// A refusal that concerns a versioned row, a hold or a client.
     pub enum RecordRefusal {
-        /// The record does not have the expected version.
+        /// The row does not have the expected version. `key` names it, like `job j7` or `Standby db`.
         Conflict { key: String } => RECORD_CHANGED {
-            message: format!("The record {key} has changed"),
-            cause: "another client has written or deleted it meanwhile",
+            message: format!("The change conflicts with another change of {key}"),
+            cause: "another client or a daemon has written or deleted it meanwhile",
             fix: "repeat the command",
         }
-        /// The commit exceeds a limit or is malformed.
+        /// The change exceeds a limit or is malformed.
         Invalid { problem: String } => INVALID_RECORD {
-            message: "The records cannot be stored",
+            message: "The change cannot be stored",
             cause: problem,
             fix: "shorten or correct the input",
         }

@@ -6,12 +6,11 @@
 pub mod privileges;
 
 use privileges::Privilege;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// The role of a user or of an API token. Variants are stored by position, so new ones go at the end.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// The role of a user or of an API token.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// May do everything. In a project, may do what an operator may, and also erase data and override safeguards.
     Admin,
@@ -28,7 +27,7 @@ pub enum Role {
 impl Role {
     const ALL: [Role; 5] = [Role::Admin, Role::Operator, Role::Viewer, Role::Provisioner, Role::Nbd];
 
-    /// Returns the name that commands and the API use.
+    /// Returns the name that commands and the API use. The metadata stores it too, so it must not change.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -44,7 +43,7 @@ impl Role {
 /// A role, and where it applies.
 ///
 /// The API writes it as one string, `ROLE` or `ROLE:PROJECT`, so that no reader can overlook the project.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rights {
     /// The holder's role.
     pub role: Role,

@@ -2,13 +2,12 @@
 
 use super::Tier;
 use crate::selector::Selector;
+use crate::v1::{LifecycleRule, TierLevel};
 use proto::text::{format_ms, format_size};
-use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The action of a rule. If several rules select an object, the greatest action wins.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Action {
     /// Moves it to this tier.
     Move(Tier),
@@ -25,39 +24,29 @@ impl fmt::Display for Action {
     }
 }
 
-/// A lifecycle rule. It selects the objects that meet all its conditions. The record's name is the rule's.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Rule {
-    /// Whether it is applied.
-    pub enabled: bool,
-    /// Whether it selects snapshots instead of volumes.
-    pub snapshots: bool,
-    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
-    pub pattern: Option<String>,
-    /// The selector for the object's labels.
-    pub selector: Option<String>,
-    /// The tier in which a volume must be.
-    pub from: Option<Tier>,
-    /// The least time since a volume was used, or since a snapshot was taken, in milliseconds.
-    pub min_age_ms: Option<u64>,
-    /// The least space that one replica of a volume occupies, or the least size of a snapshot, in bytes.
-    pub min_bytes: Option<u64>,
-    /// A volume must have been attached less often than this per day.
-    pub max_accesses_per_day: Option<f64>,
-    /// What happens to the selected objects.
-    pub action: Action,
-    /// When the rule was last changed, in Unix milliseconds.
-    pub changed_ms: u64,
-}
+impl LifecycleRule {
+    /// Returns what happens to the selected objects, or `None` if this release does not know the action or the tier.
+    #[must_use]
+    pub fn effect(&self) -> Option<Action> {
+        // An unknown tier must not pass for a rule without that condition.
+        TierLevel::try_from(self.from).ok()?;
+        Action::from_api(self.action())
+    }
 
-impl Rule {
+    /// Returns the tier in which a volume must be, if the rule has that condition.
+    #[must_use]
+    pub fn source_tier(&self) -> Option<Tier> {
+        Tier::from_api(self.from())
+    }
+
     /// Checks the combination of the settings.
     ///
     /// # Errors
     ///
     /// Returns a clause that describes the first problem.
     pub fn validate(&self) -> Result<(), &'static str> {
-        let is_pool_move = matches!(self.action, Action::Move(Tier::Hot | Tier::Warm));
+        let action = self.effect().ok_or("its action or its tier is unknown")?;
+        let is_pool_move = matches!(action, Action::Move(Tier::Hot | Tier::Warm));
         if self.conditions().is_empty() {
             Err("a rule needs at least one condition")
         } else if self.selector.as_ref().is_some_and(|text| text.parse::<Selector>().is_err()) {
@@ -66,9 +55,9 @@ impl Rule {
             Err("a rule that archives or deletes needs an age")
         } else if self.snapshots && is_pool_move {
             Err("a snapshot stays in the pool of its volume, so it can only go cold or be deleted")
-        } else if self.snapshots && (self.from.is_some() || self.max_accesses_per_day.is_some()) {
+        } else if self.snapshots && (self.source_tier().is_some() || self.max_accesses_per_day.is_some()) {
             Err("a snapshot has no tier and no accesses of its own")
-        } else if self.from.is_some_and(|from| Action::Move(from) >= self.action) {
+        } else if self.source_tier().is_some_and(|from| Action::Move(from) >= action) {
             Err("a rule that names a tier to move from must move to a colder one")
         } else if self.max_accesses_per_day.is_some_and(|rate| !rate.is_finite() || rate <= 0.0) {
             Err("the accesses per day must be a positive number")
@@ -91,7 +80,8 @@ impl Rule {
     pub fn describe(&self) -> String {
         let objects = if self.snapshots { "snapshots" } else { "volumes" };
         let disabled = if self.enabled { "" } else { " (disabled)" };
-        format!("{objects} with {} -> {}{disabled}", self.conditions().join(", "), self.action)
+        let action = self.effect().map_or_else(|| "unknown".to_owned(), |action| action.to_string());
+        format!("{objects} with {} -> {action}{disabled}", self.conditions().join(", "))
     }
 
     /// Describes each condition, as in `age >= 30d`.
@@ -100,24 +90,11 @@ impl Rule {
         let all = [
             self.pattern.as_ref().map(|pattern| format!("name {pattern}")),
             self.selector.as_ref().map(|selector| format!("labels {selector}")),
-            self.from.map(|tier| format!("tier {tier}")),
+            self.source_tier().map(|tier| format!("tier {tier}")),
             self.min_age_ms.map(|age| format!("age >= {}", format_ms(age))),
             self.min_bytes.map(|bytes| format!("size >= {}", format_size(bytes))),
             self.max_accesses_per_day.map(|rate| format!("accesses < {rate}/day")),
         ];
         all.into_iter().flatten().collect()
     }
-}
-
-/// The time from which a volume's age counts, in Unix milliseconds, unless it has been used since. It keeps the rules
-/// from undoing a move. The record is named by the volume's ID in decimal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct AgeReset(pub u64);
-
-/// The latest scheduled run of the rules. The record's name is empty.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LifecycleStatus {
-    /// When the rules were evaluated, in Unix milliseconds.
-    pub run_ms: u64,
 }

@@ -1,8 +1,9 @@
 //! Which tier each volume is in, and what the lifecycle rules ask for. See `docs/guides/lifecycle.md`.
 
-use super::{Action, AgeReset, ColdVolume, Rule, Tier, TierConfig};
-use crate::backups::guard::Timeline;
-use crate::backups::{Records, Stored, matches_pattern};
+use super::{Action, Tier};
+use crate::backups::matches_pattern;
+use crate::backups::state::{BackupState, Stored};
+use crate::rows::{AgeReset, ColdVolume, Rule, TierConfig, Timeline};
 use crate::selector::Selector;
 use crate::v1;
 use proto::text::format_size;
@@ -14,15 +15,13 @@ const ACCESS_WINDOW_MS: u64 = 30 * DAY_MS;
 /// The number of attaches that metad remembers for each volume.
 const ATTACHES_KEPT: usize = 32;
 
-/// The volumes, and the records that assign them to tiers.
+/// The volumes, and the rows that assign them to tiers.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
-    /// The records.
-    pub records: Records,
+    /// The rows, and the timeline that turns dates into ages.
+    pub records: BackupState,
     /// The volumes, without those in the trash.
     pub volumes: Vec<v1::VolumeSummary>,
-    /// Turns dates into ages.
-    pub timeline: Timeline,
 }
 
 /// Something that a rule asks for.
@@ -40,7 +39,7 @@ pub struct Step {
     pub action: Action,
     /// The object's age in milliseconds.
     pub age_ms: u64,
-    /// The object's size, in the sense of [`Rule::min_bytes`].
+    /// The object's size, in the sense of [`v1::LifecycleRule::min_bytes`].
     pub bytes: u64,
     /// Why the step is not taken, if it is not.
     pub obstacle: Option<String>,
@@ -86,7 +85,7 @@ impl Inventory {
         self.records.value(tier.as_str())
     }
 
-    /// Returns the record of a volume's cold copy, if it has one.
+    /// Returns the row of a volume's cold copy, if it has one.
     #[must_use]
     pub fn cold_copy(&self, volume: &v1::VolumeSummary) -> Option<ColdVolume> {
         self.records.value(&volume.id.to_string())
@@ -95,7 +94,7 @@ impl Inventory {
     /// Returns the tier of a volume, which is `None` if its pool is in no tier, and the bytes that it has there.
     #[must_use]
     pub fn placement(&self, volume: &v1::VolumeSummary) -> (Option<Tier>, u64) {
-        if let Some(cold) = self.cold_copy(volume).filter(|cold| cold.state.is_cold()) {
+        if let Some(cold) = self.cold_copy(volume).filter(|cold| cold.state().is_cold()) {
             return (Some(Tier::Cold), cold.bytes);
         }
         let has_pool = |tier: &Tier| self.config(*tier).is_some_and(|config| config.location == volume.pool);
@@ -140,11 +139,9 @@ impl Inventory {
             // The snapshots go where their volume goes.
             let leaves = |step: &Step| step.obstacle.is_none() && step.action >= Action::Move(Tier::Cold);
             if volume.hold.is_none() && !own.as_ref().is_some_and(leaves) {
-                steps.extend(
-                    snapshots.iter().filter_map(|snapshot| {
-                        snapshot_step(&self.timeline, rules, volume, snapshot, now_ms)
-                    }),
-                );
+                steps.extend(snapshots.iter().filter_map(|snapshot| {
+                    snapshot_step(&self.records.timeline, rules, volume, snapshot, now_ms)
+                }));
             }
             steps.extend(own);
         }
@@ -169,19 +166,20 @@ impl Inventory {
     ) -> Option<Step> {
         let (tier, bytes) = self.placement(volume);
         let selects = |rule: &Rule| {
+            let from = rule.spec.source_tier();
             // A volume that has reached the rule's tier still counts, so that no other rule moves it back.
-            let is_in_tier =
-                rule.from.is_none() || rule.from == tier || tier.map(Action::Move) == Some(rule.action);
-            !rule.snapshots
+            let is_in_tier = from.is_none() || from == tier || tier.map(Action::Move) == rule.spec.effect();
+            !rule.spec.snapshots
                 && is_in_tier
-                && meets(rule, volume, self.age_ms(volume, rule, now_ms), bytes)
+                && meets(&rule.spec, volume, self.age_ms(volume, rule, now_ms), bytes)
                 && rule
+                    .spec
                     .max_accesses_per_day
-                    .is_none_or(|max| accesses_per_day(&self.timeline, volume, now_ms) < max)
+                    .is_none_or(|max| accesses_per_day(&self.records.timeline, volume, now_ms) < max)
         };
-        let rule = winner(rules, selects)?;
+        let (rule, action) = winner(rules, selects)?;
         let is_cold = tier == Some(Tier::Cold);
-        if matches!(rule.value.action, Action::Move(target) if is_cold || tier == Some(target)) {
+        if matches!(action, Action::Move(target) if is_cold || tier == Some(target)) {
             return None;
         }
         let obstacle = match &volume.hold {
@@ -196,7 +194,7 @@ impl Inventory {
             volume: volume.name.clone(),
             volume_id: volume.id,
             snapshot: None,
-            action: rule.value.action,
+            action,
             age_ms: self.age_ms(volume, &rule.value, now_ms),
             bytes,
             obstacle,
@@ -208,9 +206,9 @@ impl Inventory {
         let Some(usage) = volume.usage.as_ref().filter(|_| !volume.in_use) else { return 0 };
         // A recovery of the metadata leaves volumes whose last use is not known.
         let last_used_ms = if usage.last_used_ms == 0 { rule.changed_ms } else { usage.last_used_ms };
-        let reset_ms = self.records.value::<AgeReset>(&volume.id.to_string()).map(|reset| reset.0);
+        let reset_ms = self.records.value::<AgeReset>(&volume.id.to_string()).map(|reset| reset.since_ms);
         let dates = [usage.created_ms, last_used_ms].into_iter().chain(reset_ms);
-        dates.map(|date| self.timeline.age_ms(date, now_ms)).min().unwrap_or(0)
+        dates.map(|date| self.records.age_ms(date, now_ms)).min().unwrap_or(0)
     }
 }
 
@@ -227,7 +225,7 @@ fn accesses_per_day(timeline: &Timeline, volume: &v1::VolumeSummary, now_ms: u64
 
 /// Returns whether an object, of which only the name and the labels are read, meets the conditions that apply to both
 /// volumes and snapshots.
-fn meets(rule: &Rule, object: &v1::VolumeSummary, age_ms: u64, bytes: u64) -> bool {
+fn meets(rule: &v1::LifecycleRule, object: &v1::VolumeSummary, age_ms: u64, bytes: u64) -> bool {
     let has_labels = |text: &String| text.parse::<Selector>().is_ok_and(|selector| selector.matches(object));
     rule.pattern.as_ref().is_none_or(|pattern| matches_pattern(pattern, &object.name))
         && rule.selector.as_ref().is_none_or(has_labels)
@@ -235,9 +233,10 @@ fn meets(rule: &Rule, object: &v1::VolumeSummary, age_ms: u64, bytes: u64) -> bo
         && rule.min_bytes.is_none_or(|min| bytes >= min)
 }
 
-/// Returns the selecting rule that goes furthest, and among equals the first.
-fn winner(rules: &[Stored<Rule>], selects: impl Fn(&Rule) -> bool) -> Option<&Stored<Rule>> {
-    rules.iter().rev().filter(|rule| selects(&rule.value)).max_by_key(|rule| rule.value.action)
+/// Returns the selecting rule that goes furthest, and its action. Among equals, the first wins.
+fn winner(rules: &[Stored<Rule>], selects: impl Fn(&Rule) -> bool) -> Option<(&Stored<Rule>, Action)> {
+    let selecting = rules.iter().rev().filter(|rule| selects(&rule.value));
+    selecting.filter_map(|rule| Some((rule, rule.value.spec.effect()?))).max_by_key(|(_, action)| *action)
 }
 
 fn snapshot_step(
@@ -259,9 +258,10 @@ fn snapshot_step(
     // A safety snapshot may be the only copy of its data, so a rule must ask for it by the first word of its name.
     let is_safety = crate::marks::is_safety_snapshot(&name, &object.labels);
     let word = format!("@{}", name.split('-').next().unwrap_or_default());
-    let is_meant = |rule: &Rule| !is_safety || rule.pattern.as_ref().is_some_and(|text| text.contains(&word));
-    let rule = winner(rules, |rule| {
-        rule.snapshots && is_meant(rule) && meets(rule, &object, age_ms, snapshot.size)
+    let is_meant =
+        |rule: &Rule| !is_safety || rule.spec.pattern.as_ref().is_some_and(|text| text.contains(&word));
+    let (rule, action) = winner(rules, |rule| {
+        rule.spec.snapshots && is_meant(rule) && meets(&rule.spec, &object, age_ms, snapshot.size)
     })?;
     let obstacle = match snapshot.clones.is_empty() {
         _ if snapshot.protect_until_ms > now_ms => Some("it is protected".into()),
@@ -273,7 +273,7 @@ fn snapshot_step(
         volume: volume.name.clone(),
         volume_id: volume.id,
         snapshot: Some(name),
-        action: rule.value.action,
+        action,
         age_ms,
         bytes: snapshot.size,
         obstacle,
@@ -283,30 +283,20 @@ fn snapshot_step(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backups::Record;
+    use crate::backups::state::SharedRow;
 
     fn rule(name: &str, days: u64, action: Action) -> Stored<Rule> {
-        let value = Rule {
+        let spec = v1::LifecycleRule {
             enabled: true,
-            snapshots: false,
-            pattern: None,
-            selector: None,
-            from: None,
             min_age_ms: Some(days * DAY_MS),
-            min_bytes: None,
-            max_accesses_per_day: None,
-            action,
-            changed_ms: 0,
+            action: action.to_api().into(),
+            ..Default::default()
         };
-        Stored { name: name.into(), value, version: 1 }
+        Stored { name: name.into(), value: Rule { spec, changed_ms: 0 }, version: 1 }
     }
 
     /// The volumes have 10 bytes each, and were last used at the time 1. The warm tier has room for one.
     fn inventory(volumes: &[(&str, &str)]) -> Inventory {
-        let tier = |(name, location, max_bytes): (&str, &str, Option<u64>)| {
-            let config = TierConfig { location: location.into(), max_bytes, cost_per_gb: 0.0 };
-            (TierConfig::key(name), serde_json::to_string(&config).unwrap(), 1)
-        };
         let volume = |(name, pool): &(&str, &str)| v1::VolumeSummary {
             name: (*name).into(),
             pool: (*pool).into(),
@@ -315,11 +305,12 @@ mod tests {
             ..Default::default()
         };
         let tiers = [("hot", "fast", None), ("warm", "bulk", Some(15)), ("cold", "offsite", None)];
-        Inventory {
-            timeline: Timeline::default(),
-            records: tiers.into_iter().map(tier).collect(),
-            volumes: volumes.iter().map(volume).collect(),
+        let mut records = BackupState::default();
+        for (name, location, max_bytes) in tiers {
+            let config = TierConfig { location: location.into(), max_bytes, cost_per_gb: 0.0 };
+            records.tables.put(&config.to_row(name)).unwrap();
         }
+        Inventory { records, volumes: volumes.iter().map(volume).collect() }
     }
 
     fn outcome(
@@ -357,16 +348,16 @@ mod tests {
         let all = [snapshot("a", None), snapshot("before-rollback-1", None), snapshot("diverged-1", safety)];
         let inventory = inventory(&[("x", "fast")]);
         let mut rules = [rule("old", 1, Action::Delete)];
-        rules[0].value.snapshots = true;
+        rules[0].value.spec.snapshots = true;
         assert_eq!(outcome(&inventory, &rules, &all, 2), ["x@a: delete"]);
-        rules[0].value.pattern = Some("*@diverged-*".into());
+        rules[0].value.spec.pattern = Some("*@diverged-*".into());
         assert_eq!(outcome(&inventory, &rules, &all, 2), ["x@diverged-1: delete"]);
     }
 
     #[test]
     fn two_rules_do_not_move_a_volume_back_and_forth() {
         let mut rules = [rule("down", 30, Action::Move(Tier::Warm)), rule("up", 0, Action::Move(Tier::Hot))];
-        rules[0].value.from = Some(Tier::Hot);
+        rules[0].value.spec.set_from(v1::TierLevel::Hot);
         assert_eq!(outcome(&inventory(&[("x", "bulk")]), &rules, &[], 29), ["x: move to hot"]);
         assert!(outcome(&inventory(&[("x", "bulk")]), &rules, &[], 31).is_empty());
     }
@@ -398,7 +389,7 @@ mod tests {
     #[test]
     fn protection_stops_rules_and_policies_keep_their_snapshots() {
         let mut rules = [rule("snapshots", 1, Action::Delete), rule("volumes", 1, Action::Move(Tier::Warm))];
-        rules[0].value.snapshots = true;
+        rules[0].value.spec.snapshots = true;
         let snapshot = |name: &str, protect_until_ms, policy: &str| v1::Snapshot {
             name: Some(v1::SnapshotName { volume: "x".into(), snapshot: name.into() }),
             sealed: true,

@@ -1,36 +1,13 @@
 //! Standbys: held volumes that follow the backups which another cluster makes.
 
-use crate::backups::{Incident, matches_pattern};
+use crate::backups::matches_pattern;
+use crate::rows::{RecoveryPoint, Standby, StandbySource, Start};
 use crate::v1::StandbyState;
-use schedule::calendar::MINUTE;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// Returns whether `text` has a wildcard, as opposed to being the name of a volume.
 #[must_use]
 pub fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?'])
-}
-
-/// How the standbys of one repository are kept current. The record has the repository's name.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StandbySource {
-    /// A volume in the repository gets a standby if its name matches one of these.
-    pub patterns: BTreeSet<String>,
-    /// The volumes that get none despite the patterns, because their standby was removed or promoted.
-    pub excluded: BTreeSet<String>,
-    /// How often the repository is checked for new backups, in milliseconds.
-    pub interval_ms: u64,
-    /// The [`Standby::max_lag_ms`] of new standbys.
-    pub max_lag_ms: u64,
-}
-
-impl Default for StandbySource {
-    fn default() -> StandbySource {
-        let (patterns, excluded) = Default::default();
-        StandbySource { patterns, excluded, interval_ms: MINUTE, max_lag_ms: 45 * MINUTE }
-    }
 }
 
 impl StandbySource {
@@ -49,30 +26,6 @@ impl StandbySource {
             self.excluded.insert(volume.into());
         }
     }
-}
-
-/// A standby. The record has the name of its volume, which stays if the other cluster renames the original.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Standby {
-    /// The repository that it follows.
-    pub repository: String,
-    /// The ID of its volume, or 0 until that has been created.
-    pub volume_id: u64,
-    /// When it was added, in Unix milliseconds.
-    pub added_ms: u64,
-    /// The lag above which the cluster warns, in milliseconds.
-    pub max_lag_ms: u64,
-    /// Its latest complete update.
-    pub point: Option<RecoveryPoint>,
-    /// The update that has begun to write to the volume and has not ended.
-    pub update: Option<Update>,
-    /// Whether a promotion has begun, so that this cluster may already own the volume.
-    pub promoting: bool,
-    /// Why the latest update failed, if it did.
-    pub failure: Option<Incident>,
-    /// Whether the other cluster now backs up a different volume under the name of the one that the standby follows.
-    pub replaced: bool,
 }
 
 impl Standby {
@@ -103,26 +56,6 @@ impl Standby {
     }
 }
 
-/// A backup that a standby holds completely.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RecoveryPoint {
-    /// The backup's ID.
-    pub backup: String,
-    /// The standby's snapshot that equals it.
-    pub snapshot: String,
-    /// The name of the cluster that made it.
-    pub cluster: String,
-    /// The name that it shares with the other backups of its group, if it has one.
-    pub group: Option<String>,
-    /// When that cluster took its snapshot, in Unix milliseconds.
-    pub taken_ms: u64,
-    /// When the standby had it, in Unix milliseconds.
-    pub synced_ms: u64,
-    /// The backup's [`Lineage::id`](crate::backups::Lineage::id).
-    pub lineage: String,
-}
-
 impl RecoveryPoint {
     /// Returns the date of the data. A clock that is ahead in the other cluster must not hide a lag.
     fn date_ms(&self) -> u64 {
@@ -130,25 +63,16 @@ impl RecoveryPoint {
     }
 }
 
-/// An update in progress. Until it has ended, the volume is a mixture of `from` and `to`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Update {
-    /// The previous contents of the volume.
-    pub from: Start,
-    /// The ID of the backup that is being written.
-    pub to: String,
-    /// The volume's branch and its newest snapshot at that time. If they change, this description is outdated.
-    pub position: String,
-}
+impl Start {
+    /// Describes a volume that has only zeroes.
+    #[must_use]
+    pub fn zeroes() -> Start {
+        Start { is_zeroes: true, backup: None }
+    }
 
-/// The contents of a volume before a backup is written to it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Start {
-    /// Only zeroes.
-    Zeroes,
-    /// The backup with this ID.
-    Backup(String),
-    /// Anything.
-    Unknown,
+    /// Describes a volume that equals the backup with this ID.
+    #[must_use]
+    pub fn of_backup(id: &str) -> Start {
+        Start { is_zeroes: false, backup: Some(id.into()) }
+    }
 }

@@ -6,18 +6,19 @@ use crate::repositories::{self, Repo};
 use crate::transfer::with_progress;
 use crate::{Error, Job, Outcome, Result};
 use api::v1::EventKind;
-use client::records::{self, Commit};
+use client::backup_rows::{self, Commit};
 use errors::ErrorCode;
 use proto::text::{abbreviate, count};
 use repository::{Control, Repository};
-use schema::backups::{Catalog, ProposedAccess, RepositoryConfig, RepositorySecret, RepositoryStatus};
-use serde_json::json;
+use schema::rows::{
+    Catalog, ProposedAccess, RepositoryConfig, RepositoryResult, RepositorySecret, RepositoryStatus,
+};
 use std::collections::BTreeSet;
 
 /// Records the ID of a repository that is being added, which makes all nodes check it. Returns the new settings.
 pub async fn register(job: &Job, repo: &Repo) -> Result<RepositoryConfig> {
     repo.check_lock().await?;
-    let mut known = records::list::<RepositoryConfig>(&job.daemon.control).await?;
+    let mut known = backup_rows::list::<RepositoryConfig>(&job.daemon.control).await?;
     // An earlier state is read-only, so it can be added beside the repository itself.
     known.retain(|other| other.value.as_of_ms == repo.config.as_of_ms);
     if let Some(twin) = known.iter().find(|other| other.name != repo.name && other.value.id == repo.id()) {
@@ -35,12 +36,14 @@ pub async fn register(job: &Job, repo: &Repo) -> Result<RepositoryConfig> {
 /// Checks the proposed address and credentials, and puts them into force with the end of the task.
 pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outcome> {
     let daemon = &*job.daemon;
-    let stored = records::get::<RepositorySecret>(&daemon.control, name).await?;
-    let Some(proposed) = stored.and_then(|stored| stored.value.proposed) else {
+    let stored = backup_rows::get::<RepositorySecret>(&daemon.control, name).await?;
+    let Some(RepositorySecret { key, proposed: Some(proposed), .. }) = stored.map(|stored| stored.value)
+    else {
         let message = format!("the new settings of repository {name} were lost");
         return Err(Error::new(ErrorCode::TASK_INTERRUPTED, message).fix("run the command again"));
     };
-    let ProposedAccess { mut config, secret, force } = *proposed;
+    let ProposedAccess { mut config, force, access_key_id, secret_access_key } = proposed;
+    let secret = RepositorySecret { key, access_key_id, secret_access_key, proposed: None };
     let (location, key) = repository::cluster::access(&config, &secret)?;
     let found = repositories::reach(daemon, location, key).await.map_err(|error| {
         error.cause(format!("node {} has tried the new settings, and the old ones remain", daemon.node))
@@ -55,7 +58,8 @@ pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outc
     config.witness = found.advance_witness(&cluster, old.witness).await.unwrap_or(0);
     let message = format!("Changed repository {name}, which is at {}", config.url);
     let commit = Commit::new().put(name, &config).put(name, &secret);
-    Ok(Outcome::new(message, json!({"url": config.url})).with(commit).logged(EventKind::RepositoryChanged))
+    let result = RepositoryResult { url: config.url, created: false, backups: None };
+    Ok(Outcome::new(message, &result).with(commit).logged(EventKind::RepositoryChanged))
 }
 
 /// Fails unless `found` has every intact backup that the cluster knows. An old or unfinished copy has the right ID too.
@@ -64,9 +68,9 @@ async fn check_complete(job: &Job, name: &str, found: &Repository) -> Result<()>
     let control = Control::default();
     let (_, intact) =
         with_progress(job, &control, repository::cluster::verify(found, None, true, &control)).await?;
-    let status: RepositoryStatus = job.daemon.records().value(name).unwrap_or_default();
+    let status: RepositoryStatus = job.daemon.state().value(name).unwrap_or_default();
     let accounted: BTreeSet<String> = intact.into_iter().chain(status.damaged).collect();
-    let mut catalogs = records::list::<Catalog>(&job.daemon.control).await?;
+    let mut catalogs = backup_rows::list::<Catalog>(&job.daemon.control).await?;
     catalogs.retain(|catalog| catalog.value.repository == name);
     let known = catalogs.into_iter().flat_map(|catalog| catalog.value.backups).map(|backup| backup.id);
     let missing = Vec::from_iter(known.filter(|id| !accounted.contains(id)));

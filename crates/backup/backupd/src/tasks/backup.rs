@@ -6,15 +6,12 @@ use crate::service::millis;
 use crate::transfer::{self, BackupOptions};
 use crate::{Daemon, Job, Outcome, Result, hooks, volumes};
 use api::v1::{self, EventKind, Marks};
-use client::records;
+use client::backup_rows;
 use errors::{ErrorCode, Failure};
 use proto::text::format_size;
-use schema::backups::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, volume_record_name};
-use serde_json::json;
+use schema::backups::volume_record_name;
+use schema::rows::{BackupPolicy, BackupResult, BackupWork, CatalogEntry, Incident, VolumeStatus};
 use std::time::Instant;
-
-/// The checkpoint with the backups that are complete.
-const COMPLETE: &str = "complete";
 
 pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
@@ -30,7 +27,7 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
     }
     let snapshots = take_snapshots(job, work, &names).await?;
     let repo = repositories::open(daemon, &work.repository).await?;
-    let mut complete: Vec<CatalogEntry> = job.recall(COMPLETE).unwrap_or_default();
+    let mut complete = job.checkpoint().complete_backups;
     let mut errors = Vec::new();
     for snapshot in &snapshots {
         let volume = volumes::names(snapshot).0;
@@ -47,7 +44,7 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
                     continue;
                 }
             }
-            job.remember(COMPLETE, &complete).await?;
+            job.remember(|saved| saved.complete_backups.clone_from(&complete)).await?;
         }
         expire_snapshots(daemon, &work.repository, volume).await?;
         repo.refresh_catalog(daemon, Some(volume)).await?;
@@ -64,7 +61,7 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
 /// Applies the retention of the job's policy, if it has one.
 async fn expire_backups(daemon: &Daemon, repo: &Repo, work: &BackupWork, names: &[String]) -> Result<()> {
     let Some(name) = work.policy.as_deref() else { return Ok(()) };
-    let Some(policy) = daemon.records().value::<Policy>(name) else { return Ok(()) };
+    let Some(policy) = daemon.state().value::<BackupPolicy>(name) else { return Ok(()) };
     if policy.repository == work.repository && daemon.may_expire().await? {
         let group = Vec::from_iter(names.iter().map(String::as_str));
         apply_retention(daemon, repo, &group, Some(name), &policy.keep).await?;
@@ -77,7 +74,7 @@ async fn expire_backups(daemon: &Daemon, repo: &Repo, work: &BackupWork, names: 
 
 fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
     let what = match complete {
-        [] => return Outcome::new("The volumes no longer need a backup", json!({"backups": []})),
+        [] => return Outcome::new("The volumes no longer need a backup", &BackupResult::default()),
         [entry] => format!("{} to {} as {}", entry.volume, work.repository, entry.id),
         _ => format!("{} volumes to {}", complete.len(), work.repository),
     };
@@ -85,7 +82,7 @@ fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
     let read = sum(|entry| entry.read_bytes);
     let uploaded = sum(|entry| entry.uploaded_bytes);
     let message = format!("Backed up {what} (read {read}, uploaded {uploaded})");
-    let outcome = Outcome::new(message, json!({"backups": complete}));
+    let outcome = Outcome::new(message, &BackupResult { backups: complete.to_vec() });
     // Scheduled backups would crowd everything else out of the event log.
     if work.policy.is_none() { outcome.logged(EventKind::BackupCreated) } else { outcome }
 }
@@ -96,7 +93,7 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
     let tag = job.tag();
     let name = work.snapshot.clone().unwrap_or_else(|| format!("backup-{tag}"));
     // Once a volume is backed up, new snapshots would give the other volumes a later instant.
-    let may_create = work.snapshot.is_none() && job.recall::<Vec<CatalogEntry>>(COMPLETE).is_none();
+    let may_create = work.snapshot.is_none() && job.checkpoint().complete_backups.is_empty();
     let mut snapshots = Vec::new();
     for volume in names {
         match volumes::sealed_snapshot(daemon, volume, &name).await {
@@ -163,15 +160,15 @@ async fn back_up(
             *status = VolumeStatus { repository, volume, last, finished_ms, duration_ms, failure: None };
         }
     };
-    records::update(&daemon.control, &volume_record_name(&repo.name, volume), succeed).await?;
+    backup_rows::update(&daemon.control, &volume_record_name(&repo.name, volume), succeed).await?;
     Ok(entry)
 }
 
 async fn expire_snapshots(daemon: &Daemon, repository: &str, volume: &str) -> Result<()> {
     let snapshots = volumes::snapshots(daemon, volume).await?;
-    let records = daemon.records();
+    let state = daemon.state();
     let keep_local =
-        |policy: &str| Some(records.value::<Policy>(policy).filter(|_| !records.is_paused())?.keep_local);
+        |policy: &str| Some(state.value::<BackupPolicy>(policy).filter(|_| !state.is_paused)?.keep_local);
     for snapshot in schema::backups::retention::expired_snapshots(&snapshots, repository, keep_local) {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }
@@ -180,7 +177,7 @@ async fn expire_snapshots(daemon: &Daemon, repository: &str, volume: &str) -> Re
 
 pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -> Result<()> {
     let daemon = &*job.daemon;
-    let complete: Vec<CatalogEntry> = job.recall(COMPLETE).unwrap_or_default();
+    let complete = job.checkpoint().complete_backups;
     let mut volumes = volumes::list(daemon).await?;
     volumes.retain(|volume| work.volumes.contains(&volume.name) && volume.hold.is_none());
     for v1::VolumeSummary { name: volume, .. } in &volumes {
@@ -194,7 +191,7 @@ pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -
                 status.volume = volume.clone();
                 status.failure = Some(incident.clone());
             };
-            records::update(&daemon.control, &volume_record_name(&work.repository, volume), fail).await?;
+            backup_rows::update(&daemon.control, &volume_record_name(&work.repository, volume), fail).await?;
         }
         expire_snapshots(daemon, &work.repository, volume).await?;
     }

@@ -1,21 +1,20 @@
 //! A restore drill: restores a backup into a scratch volume, reads it back, runs a command on it, and erases it.
 
-use super::restore::{BACKUP, SOURCE, find_and_pin, unpin};
+use super::restore::{find_and_pin, unpin};
 use crate::hooks::{self, Invocation};
 use crate::repositories::{self, Repo};
 use crate::service::millis;
 use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Error, Job, Outcome, Result, transfer};
 use api::v1::{self, EventKind};
+use client::backup_rows::{self, Commit};
 use client::control::Rpc;
-use client::records::{self, Commit};
 use client::uri::Uri;
 use errors::{ErrorCode, Failure};
 use proto::text::{abbreviate, format_size};
 use repository::Manifest;
-use schema::backups::{DrillResult, DrillWork, volume_record_name};
-use schema::tiers::Start;
-use serde_json::json;
+use schema::backups::volume_record_name;
+use schema::rows::{Catalog, DrillResult, DrillWork, Start};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -33,7 +32,8 @@ pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
     let repo = repositories::open(daemon, &work.repository).await?;
     let manifest = find_and_pin(job, &repo, &work.backup).await?;
     let volume = create_scratch(job, &manifest).await?;
-    let applied = match transfer::apply(job, &repo, &manifest, &volume, &Start::Zeroes, work.bwlimit).await {
+    let applied = match transfer::apply(job, &repo, &manifest, &volume, &Start::zeroes(), work.bwlimit).await
+    {
         Err(error) if error.failure().code == ErrorCode::BACKUP_DAMAGED => {
             return Err(name_affected(job, &repo, &manifest, error).await);
         }
@@ -68,7 +68,7 @@ pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
         work.command.iter().map(|command| format!(", and {command} succeeded")).next().unwrap_or_default(),
     );
     let commit = Commit::new().put(&volume_record_name(&repo.name, &manifest.volume), &result);
-    Ok(Outcome::new(&message, json!(result)).with(commit.event(EventKind::DrillPassed, &message)))
+    Ok(Outcome::new(&message, &result).with(commit.event(EventKind::DrillPassed, &message)))
 }
 
 /// The scratch volume is placed and encrypted like the original, so that the time is that of a real restore. It has
@@ -147,15 +147,14 @@ async fn erase_scratch(job: &Job) -> Result<()> {
 pub async fn clean_up(job: &Job, work: &DrillWork, failure: Option<&Failure>) -> Result<()> {
     let named =
         work.backup.split('@').next().filter(|name| !repository::cluster::is_id(name)).map(String::from);
-    if let Some((failure, volume)) = failure.zip(job.recall::<String>(SOURCE).or(named)) {
+    if let Some((failure, volume)) = failure.zip(job.checkpoint().source.or(named)) {
         let name = volume_record_name(&work.repository, &volume);
-        let has_backups =
-            records::get::<schema::backups::Catalog>(&job.daemon.control, &name).await?.is_some();
+        let has_backups = backup_rows::get::<Catalog>(&job.daemon.control, &name).await?.is_some();
         let fail = |result: &mut DrillResult| {
             *result = DrillResult {
                 repository: work.repository.clone(),
                 volume: volume.clone(),
-                backup: job.recall(BACKUP).unwrap_or_default(),
+                backup: job.checkpoint().backup.unwrap_or_default(),
                 command: work.command.clone(),
                 finished_ms: job.daemon.now_ms(),
                 failure: Some(failure.summary()),
@@ -164,8 +163,8 @@ pub async fn clean_up(job: &Job, work: &DrillWork, failure: Option<&Failure>) ->
             };
         };
         // A mistyped name must not raise an alert.
-        if has_backups || job.recall::<String>(BACKUP).is_some() {
-            records::update(&job.daemon.control, &name, fail).await?;
+        if has_backups || job.checkpoint().backup.is_some() {
+            backup_rows::update(&job.daemon.control, &name, fail).await?;
         }
     }
     unpin(job, &work.repository).await;

@@ -4,11 +4,13 @@ use super::upkeep::apply_retention;
 use crate::{Daemon, Error, Job, Outcome, Result, repositories};
 use api::v1;
 use api::v1::backup_part::Part;
+use client::backup_rows;
 use client::control::Rpc;
-use client::records;
 use errors::{ErrorCode, Failure, exit};
 use repository::BackupRequest;
-use schema::backups::{Incident, METADATA_PREFIX, RepositoryConfig, RepositoryStatus, Retention};
+use schedule::Retention;
+use schema::backups::METADATA_PREFIX;
+use schema::rows::{BackupResult, Incident, RepositoryConfig, RepositoryStatus};
 use serde_json::json;
 
 /// Old metadata is only of use if the newer copies hold a mistake, so it thins out quickly.
@@ -21,11 +23,11 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     let keys = Vec::from_iter(keys.iter().map(|key| format!("{} {}\n", key.id, key.wrapping_key))).concat();
     let keys = format!("{:016x}", proto::checksum::xxh3(0, keys.as_bytes()));
     let status =
-        records::get::<RepositoryStatus>(&daemon.control, repository).await?.map(|status| status.value);
+        backup_rows::get::<RepositoryStatus>(&daemon.control, repository).await?.map(|status| status.value);
     if only_new_keys
         && status.is_some_and(|status| status.metadata_keys == keys && status.metadata_failure.is_none())
     {
-        return Ok(Outcome::new("The backup of the metadata has all keys", json!({"backups": []})));
+        return Ok(Outcome::new("The backup of the metadata has all keys", &BackupResult::default()));
     }
     let repo = repositories::open(daemon, repository).await?;
     let now = daemon.now_ms();
@@ -58,7 +60,7 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     }
     repo.refresh_catalog(daemon, Some(&name)).await?;
     let message = format!("Backed up the cluster's metadata to {repository} as {}", manifest.id);
-    Ok(Outcome::new(message, json!({"backups": [repository::cluster::entry(&manifest, false)]})))
+    Ok(Outcome::new(message, &BackupResult { backups: vec![repository::cluster::entry(&manifest, false)] }))
 }
 
 /// Returns a header line, metad's state, the state's length, and the CRC-32C of the line and the state.
@@ -99,10 +101,10 @@ async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
 
 pub async fn clean_up(job: &Job, repository: &str, failure: Option<&Failure>) -> Result<()> {
     let daemon = &*job.daemon;
-    if let Some(failure) = failure.filter(|_| daemon.records().version::<RepositoryConfig>(repository) != 0) {
+    if let Some(failure) = failure.filter(|_| daemon.state().version::<RepositoryConfig>(repository) != 0) {
         let incident = Incident { time_ms: daemon.now_ms(), message: failure.summary() };
         let fail = |status: &mut RepositoryStatus| status.metadata_failure = Some(incident.clone());
-        records::update(&daemon.control, repository, fail).await?;
+        backup_rows::update(&daemon.control, repository, fail).await?;
     }
     Ok(())
 }

@@ -7,11 +7,14 @@ mod metadata;
 mod restore;
 mod upkeep;
 
-use crate::{Error, Job, Outcome, Result, tiers, volumes};
+use crate::tiers::{archive, lifecycle, recall, standby};
+use crate::{Error, Job, Outcome, Result, volumes};
 use api::v1::{EventKind, JobKind};
-use client::records::Commit;
+use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
-use schema::backups::{BackupWork, Work};
+use schema::rows::task_work::Work;
+use schema::rows::{BackupWork, PromoteWork, SyncWork};
+use schema::tiers::Tier;
 
 /// Returns the work for the volumes that its names denoted at its submission. A backup follows a volume that was
 /// renamed, and a policy skips one that was deleted. Other work fails in both cases.
@@ -38,21 +41,33 @@ async fn for_same_volumes(job: &Job, work: &Work) -> Result<Work> {
     }
 }
 
-/// Runs one attempt of a task.
+/// Runs one attempt of a task. It may be stopped at any `await`, and run again.
 pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
     match &for_same_volumes(job, work).await? {
-        Work::Connect { repository, create } => Box::pin(upkeep::connect(job, repository, *create)).await,
-        Work::Scan { repository } => Box::pin(upkeep::scan(job, repository)).await,
+        Work::Connect(work) => Box::pin(upkeep::connect(job, &work.repository, work.create)).await,
+        Work::Scan(work) => Box::pin(upkeep::scan(job, &work.repository)).await,
         Work::Backup(work) => Box::pin(backup::run(job, work)).await,
-        Work::Metadata { repository, only_new_keys } => {
-            Box::pin(metadata::run(job, repository, *only_new_keys)).await
-        }
+        Work::Metadata(work) => Box::pin(metadata::run(job, &work.repository, work.only_new_keys)).await,
         Work::Restore(work) => Box::pin(restore::run(job, work)).await,
         Work::Drill(work) => Box::pin(drill::run(job, work)).await,
         Work::Verify(work) => Box::pin(upkeep::verify(job, work)).await,
         Work::Prune(work) => Box::pin(upkeep::prune(job, work)).await,
-        Work::Delete { repository, backups } => Box::pin(upkeep::delete(job, repository, backups)).await,
-        Work::Tier(work) => Box::pin(tiers::run(job, work)).await,
+        Work::Delete(work) => Box::pin(upkeep::delete(job, &work.repository, &work.backups)).await,
+        Work::Sync(work) => Box::pin(standby::sync(job, &work.repository, &work.volumes)).await,
+        Work::Promote(work) if work.offline => Box::pin(standby::promote_offline(job, &work.volumes)).await,
+        Work::Promote(work) => {
+            Box::pin(standby::promote(job, &work.repository, &work.volumes, work.latest)).await
+        }
+        Work::RemoveStandbys(work) => Box::pin(standby::remove(job, &work.volumes)).await,
+        Work::Archive(work) => Box::pin(archive::volume(job, &work.volume, work.rule.as_deref())).await,
+        Work::ArchiveSnapshot(work) => {
+            Box::pin(archive::snapshot(job, &work.volume, &work.snapshot, &work.rule)).await
+        }
+        Work::Recall(work) if work.abandon => Box::pin(recall::abandon(job, &work.volume)).await,
+        Work::Recall(work) => {
+            Box::pin(recall::run(job, &work.volume, Tier::from_api(work.tier()), work.skip_damaged)).await
+        }
+        Work::Lifecycle(_) => Box::pin(lifecycle::run(job)).await,
     }
 }
 
@@ -61,13 +76,24 @@ pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
 pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Result<Commit> {
     let mut commit = Commit::new();
     match work {
-        Work::Connect { repository, .. } => commit = upkeep::forget_unconnected(job, repository).await?,
+        Work::Connect(work) => commit = upkeep::forget_unconnected(job, &work.repository).await?,
         Work::Backup(work) => backup::clean_up(job, work, failure).await?,
-        Work::Metadata { repository, .. } => metadata::clean_up(job, repository, failure).await?,
+        Work::Metadata(work) => metadata::clean_up(job, &work.repository, failure).await?,
         Work::Restore(work) => restore::clean_up(job, work).await?,
         Work::Drill(work) => drill::clean_up(job, work, failure).await?,
-        Work::Tier(work) => commit = Box::pin(tiers::clean_up(job, work, failure)).await?,
-        Work::Prune(_) | Work::Verify(_) | Work::Scan { .. } | Work::Delete { .. } => {}
+        Work::Sync(SyncWork { volumes, .. }) | Work::Promote(PromoteWork { volumes, offline: false, .. }) => {
+            Box::pin(standby::clean_up(job, volumes, failure)).await?;
+        }
+        Work::Archive(work) => commit = Box::pin(archive::clean_up(job, &work.volume)).await?,
+        Work::Recall(work) => commit = Box::pin(recall::clean_up(job, &work.volume)).await?,
+        Work::Prune(_)
+        | Work::Verify(_)
+        | Work::Scan(_)
+        | Work::Delete(_)
+        | Work::Promote(_)
+        | Work::RemoveStandbys(_)
+        | Work::ArchiveSnapshot(_)
+        | Work::Lifecycle(_) => {}
     }
     let Some(failure) = failure else { return Ok(commit) };
     let event = match work.kind() {

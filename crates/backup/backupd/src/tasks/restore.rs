@@ -1,44 +1,34 @@
 //! Restores a backup into a new volume, which is held until it is complete.
 
+use crate::format::{GROUP_MEMBERS, TASK_PIN_PREFIX, tag_suffix};
 use crate::repositories::{self, Repo};
 use crate::volumes::{self, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result, transfer};
 use api::v1::{self, EventKind};
-use client::records::Commit;
+use client::backup_rows::Commit;
 use errors::{ErrorCode, exit};
 use proto::text::{abbreviate, format_size};
 use repository::{Kind, Manifest};
-use schema::backups::RestoreWork;
-use schema::tiers::Start;
-use serde_json::json;
+use schema::backups::state::Task;
+use schema::rows::{RestoreResult, RestoreWork, Start};
 
-/// The checkpoint with the ID of the backup, so that every attempt restores the same one.
-pub const BACKUP: &str = "backup";
-/// The checkpoint with the name of the backup's volume.
-pub const SOURCE: &str = "source";
-/// The checkpoint that is set once the volume must no longer be deleted.
-const COMPLETE: &str = "complete";
-
-/// The checkpoint that is set once the volume has the snapshot [`MARKER`].
-const MARKED: &str = "marked";
 /// An empty snapshot that exists while the volume is incomplete. The drives record its deletion, so it tells even after
 /// a loss of the metadata whether the restore has ended.
 const MARKER: &str = "restore-incomplete";
-const PIN_PREFIX: &str = "task ";
 /// The age at which the pin of a restore or a drill is taken to be abandoned. Each attempt renews it.
 const PIN_AGE_MAX_MS: u64 = 30 * schedule::calendar::DAY;
 
 fn pin_name(job: &Job) -> String {
-    format!("{PIN_PREFIX}{}", job.tag())
+    format!("{TASK_PIN_PREFIX}{}", job.tag())
 }
 
 /// Removes the pins that restores and drills have left, for example because their cluster was lost.
 pub async fn remove_abandoned_pins(daemon: &Daemon, repo: &Repo) -> Result<()> {
-    let records = daemon.records();
+    let state = daemon.state();
     for pin in repo.pins().await? {
-        if pin.name.starts_with(PIN_PREFIX)
+        if pin.name.starts_with(TASK_PIN_PREFIX)
             && daemon.has_expired(&pin, PIN_AGE_MAX_MS)
-            && records.pending_tasks().all(|task| !pin.name.ends_with(&format!("-{}", task.id)))
+            && state.pending_tasks().all(|task| !pin.name.ends_with(&tag_suffix(task.id)))
         {
             repo.unpin(&pin.backup, &pin.name).await?;
         }
@@ -48,9 +38,9 @@ pub async fn remove_abandoned_pins(daemon: &Daemon, repo: &Repo) -> Result<()> {
 
 /// Finds the backup of a volume, and pins it until [`unpin`], so that no retention deletes it meanwhile.
 pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest> {
-    let manifest =
-        crate::history::find(&job.daemon, repo, &job.recall::<String>(BACKUP).unwrap_or_else(|| name.into()))
-            .await?;
+    // Every attempt must restore the same backup, even if the volume has a newer one by now.
+    let chosen = job.checkpoint().backup;
+    let manifest = crate::history::find(&job.daemon, repo, chosen.as_deref().unwrap_or(name)).await?;
     if manifest.kind != Kind::Volume {
         return Err(Error::new(
             ErrorCode::BACKUP_NOT_FOUND,
@@ -59,8 +49,8 @@ pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest
         .with_exit(exit::USAGE)
         .fix("restore it with --to-file, and pass that file to `blockctl recovery restore-metadata`"));
     }
-    job.note(SOURCE, &manifest.volume);
-    job.remember(BACKUP, &manifest.id).await?;
+    job.note(|saved| saved.source = Some(manifest.volume.clone()));
+    job.remember(|saved| saved.backup = Some(manifest.id.clone())).await?;
     match repo
         .pin(&manifest.id, &pin_name(job), &format!("cluster {} is restoring it", repo.cluster_name))
         .await
@@ -93,7 +83,7 @@ async fn mark_incomplete(job: &Job, volume: &str) -> Result<()> {
             created => drop(created?),
         }
     }
-    job.remember(MARKED, true).await
+    job.remember(|saved| saved.is_marked = true).await
 }
 
 async fn remove_marker(job: &Job, volume: &str) -> Result<()> {
@@ -110,17 +100,17 @@ async fn had_completed(job: &Job, name: &str) -> Result<bool> {
     let reason = "left over from a restore that may be incomplete; see: blockctl recovery review";
     // This is refused until the drives have reported the volume, and with it the snapshots that it really has.
     match volumes::hold(job, Commit::new(), (volume.id, name), v1::HoldKind::Restoring, reason).await {
-        Err(error) if error.failure().code == ErrorCode::VOLUME_FROZEN && job.task().cancel => {
+        Err(error) if error.failure().code == ErrorCode::VOLUME_FROZEN && job.task().cancel_requested => {
             return Ok(false);
         }
         held => drop(held?),
     }
-    Ok(job.recall(MARKED) == Some(true) && marker(job, name).await?.is_none())
+    Ok(job.checkpoint().is_marked && marker(job, name).await?.is_none())
 }
 
 /// Removes the task's pin. A failure is only logged, because a pin that remains costs nothing but space.
 pub async fn unpin(job: &Job, repository: &str) {
-    let Some(id) = job.recall::<String>(BACKUP) else { return };
+    let Some(id) = job.checkpoint().backup else { return };
     let unpin =
         async { Ok(repositories::open(&job.daemon, repository).await?.unpin(&id, &pin_name(job)).await?) };
     if let Result::Err(error) = unpin.await {
@@ -131,7 +121,7 @@ pub async fn unpin(job: &Job, repository: &str) {
 /// Returns the volumes that were captured together with a backup's volume, but have no backup of that instant.
 async fn unmatched_members(repo: &Repo, manifest: &Manifest) -> Result<Vec<String>> {
     let mut unmatched = Vec::new();
-    let Some(members) = manifest.properties.get(transfer::GROUP_MEMBERS) else { return Ok(unmatched) };
+    let Some(members) = manifest.properties.get(GROUP_MEMBERS) else { return Ok(unmatched) };
     for member in members.split(',') {
         let backups = repo.list(Some(member)).await?.backups;
         if !backups.iter().any(|other| other.cluster == manifest.cluster && other.group == manifest.group) {
@@ -142,8 +132,8 @@ async fn unmatched_members(repo: &Repo, manifest: &Manifest) -> Result<Vec<Strin
 }
 
 pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
-    if job.task().revived {
-        return Err(schema::backups::Task::revival().into());
+    if job.task().attempts.revived {
+        return Err(Task::revival().into());
     }
     let repo = repositories::open(&job.daemon, &work.repository).await?;
     let manifest = find_and_pin(job, &repo, &work.backup).await?;
@@ -170,9 +160,9 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     let unmatched = unmatched_members(&repo, &manifest).await?;
     let volume = volumes::create_held(job, &new).await?;
     mark_incomplete(job, name).await?;
-    let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::Zeroes, work.bwlimit).await?;
+    let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::zeroes(), work.bwlimit).await?;
     job.check_cancelled().await?;
-    job.remember(COMPLETE, true).await?;
+    job.remember(|saved| saved.is_complete = true).await?;
     remove_marker(job, name).await?;
     unpin(job, &work.repository).await;
     let omitted = volumes::omitted_properties(job);
@@ -191,22 +181,26 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
             abbreviate(&unmatched)
         );
     }
-    let result = json!({
-        "backup": manifest.id, "volume": name, "size_bytes": size, "written_bytes": applied.written_bytes,
-        "downloaded_bytes": applied.downloaded_bytes, "omitted_properties": omitted,
-        "unmatched_volumes": unmatched,
-    });
+    let result = RestoreResult {
+        backup: manifest.id.clone(),
+        volume: name.clone(),
+        size_bytes: size,
+        written_bytes: applied.written_bytes,
+        downloaded_bytes: applied.downloaded_bytes,
+        omitted_properties: omitted,
+        unmatched_volumes: unmatched,
+    };
     let mut commit = Commit::new().release(volume.id).event(EventKind::BackupRestored, &message);
     if let Some(old) = work.replaces {
         commit = crate::history::hand_over(job, &repo, commit, &manifest, [old, volume.id]).await?;
     }
-    Ok(Outcome::new(message, result).with(commit))
+    Ok(Outcome::new(message, &result).with(commit))
 }
 
 pub async fn clean_up(job: &Job, work: &RestoreWork) -> Result<()> {
-    let is_revived = job.task().revived;
+    let is_revived = job.task().attempts.revived;
     let is_complete =
-        job.recall(COMPLETE) == Some(true) || (is_revived && had_completed(job, &work.volume).await?);
+        job.checkpoint().is_complete || (is_revived && had_completed(job, &work.volume).await?);
     if is_complete && let Some(volume) = volumes::created_volume(job, &work.volume).await? {
         job.commit(Commit::new().release(volume.id)).await?;
         remove_marker(job, &work.volume).await?;

@@ -1,23 +1,25 @@
 //! The tasks that concern a repository as a whole: connecting, listing, verifying, deleting and pruning.
 
+use crate::format::{ARCHIVED, GROUP_MEMBERS};
 use crate::history::History;
 use crate::repositories::{self, Repo};
-use crate::transfer::{ARCHIVED, GROUP_MEMBERS, with_progress};
+use crate::transfer::with_progress;
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use api::v1::EventKind;
-use client::records::{self, Commit};
+use client::backup_rows::{self, Commit};
 use errors::ErrorCode;
 use proto::text::{count, format_size};
 use repository::cluster::lineage;
 use repository::{Manifest, PruneOptions, Repository};
+use schedule::Retention;
 use schema::backups::retention::{GroupBackup, expired_in_group};
-use schema::backups::{
-    PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork,
+use schema::rows::{
+    PruneResult, PruneWork, RepositoryConfig, RepositoryResult, RepositorySecret, RepositoryStatus,
+    VerifyWork,
 };
-use serde_json::json;
 use std::collections::BTreeSet;
 
-/// The most IDs in a task's result, which must fit into a record.
+/// The most IDs in a task's result, which must fit into a row.
 const LISTED_MAX: usize = 1000;
 
 pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
@@ -55,29 +57,32 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
     if let Some(warning) = crate::checks::wait_for_nodes(daemon, name).await? {
         message += &format!("\nWarning: {}\nFix: {}", warning.text, warning.action);
     }
+    let result = RepositoryResult { url: config.url.clone(), created, backups: Some(found as u64) };
     let commit = Commit::new().put(name, &RepositoryConfig { connected: true, ..config });
-    let result = json!({"created": created, "backups": found});
-    Ok(Outcome::new(&message, result).with(commit.event(EventKind::RepositoryAdded, &message)))
+    Ok(Outcome::new(&message, &result).with(commit.event(EventKind::RepositoryAdded, &message)))
 }
 
 /// Undoes a `repository add` or a `repository set` that has failed.
 pub async fn forget_unconnected(job: &Job, name: &str) -> Result<Commit> {
-    let secret = records::get::<RepositorySecret>(&job.daemon.control, name).await?;
+    let secret = backup_rows::get::<RepositorySecret>(&job.daemon.control, name).await?;
     if let Some(secret) = secret.filter(|secret| secret.value.proposed.is_some()) {
         return Ok(Commit::new().put(name, &RepositorySecret { proposed: None, ..secret.value }));
     }
-    let config = records::get::<RepositoryConfig>(&job.daemon.control, name).await?;
+    let config = backup_rows::get::<RepositoryConfig>(&job.daemon.control, name).await?;
     Ok(config.filter(|config| !config.value.connected).map_or_else(Commit::new, |config| {
         Commit::new().remove(&config).delete::<RepositorySecret>(name).delete::<RepositoryStatus>(name)
     }))
 }
 
 pub async fn scan(job: &Job, name: &str) -> Result<Outcome> {
-    let found = repositories::open(&job.daemon, name).await?.refresh_catalog(&job.daemon, None).await?.len();
-    Ok(Outcome::new(format!("Repository {name} holds {}", count(found, "backup")), json!({"backups": found})))
+    let repo = repositories::open(&job.daemon, name).await?;
+    let found = repo.refresh_catalog(&job.daemon, None).await?.len();
+    let result =
+        RepositoryResult { url: repo.config.url.clone(), created: false, backups: Some(found as u64) };
+    Ok(Outcome::new(format!("Repository {name} holds {}", count(found, "backup")), &result))
 }
 
-/// The task is done even if it finds damage. Its result is a [`repository::cluster::Verification`].
+/// The task is done even if it finds damage. Its result is a [`schema::rows::Verification`].
 pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, &work.repository).await?;
@@ -97,11 +102,11 @@ pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
     repo.note_damage(daemon, &damaged, &intact).await?;
     let total = count(found.intact + found.damaged_count, "backup");
     if found.is_ok() {
-        return Ok(Outcome::new(format!("Verified {total} in {}: no damage", repo.name), json!(found)));
+        return Ok(Outcome::new(format!("Verified {total} in {}: no damage", repo.name), &found));
     }
     let message = format!("Verified {total} in {}: {} damaged", repo.name, found.damaged_count);
     let event = format!("{message}: {}", [damaged, found.problems.clone()].concat().join(", "));
-    Ok(Outcome::new(message, json!(found)).with(Commit::new().warning(EventKind::BackupDamaged, &event)))
+    Ok(Outcome::new(message, &found).with(Commit::new().warning(EventKind::BackupDamaged, &event)))
 }
 
 /// Returns the backups of a volume to which a retention rule applies, in one list for each volume that has had the name.
@@ -221,15 +226,16 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
         message += "\nThe repository now has format 3, so new backups store small changes as patches";
     }
     deleted.truncate(LISTED_MAX);
-    let result = json!({"deleted": deleted, "freed_bytes": report.freed_bytes, "deferred_bytes": report.deferred_bytes});
-    let outcome = Outcome::new(message, result);
-    Ok(if deleted.is_empty() { outcome } else { outcome.logged(EventKind::BackupDeleted) })
+    let result =
+        PruneResult { deleted, freed_bytes: report.freed_bytes, deferred_bytes: report.deferred_bytes };
+    let outcome = Outcome::new(message, &result);
+    Ok(if result.deleted.is_empty() { outcome } else { outcome.logged(EventKind::BackupDeleted) })
 }
 
 pub async fn delete(job: &Job, repository: &str, ids: &[String]) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, repository).await?;
-    let is_repeated = job.task().claims > 1;
+    let is_repeated = job.task().attempts.claims > 1;
     let mut volumes = BTreeSet::new();
     let mut result = Ok(());
     for id in ids {
@@ -251,6 +257,6 @@ pub async fn delete(job: &Job, repository: &str, ids: &[String]) -> Result<Outco
     let message =
         format!("Deleted {} from {repository}; the next prune frees the space", count(ids.len(), "backup"));
     let event = format!("Deleted from {repository}: {}", ids.join(", "));
-    Ok(Outcome::new(message, json!({"deleted": ids}))
+    Ok(Outcome::new(message, &PruneResult { deleted: ids.to_vec(), ..PruneResult::default() })
         .with(Commit::new().event(EventKind::BackupDeleted, &event)))
 }

@@ -1,36 +1,40 @@
 //! Moves a volume or a snapshot to the cold tier.
 
-use super::cold_copy::{self, ColdCopy, ColdPins, ColdSnapshot};
+use super::cold_copy::{self, ColdPins};
 use super::held;
 use crate::connection::Connection;
+use crate::format::{ColdCopy, ColdSnapshot};
 use crate::repositories::{self, Repo};
 use crate::transfer::{self, BackupOptions, with_progress};
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
 use api::dry_run;
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
+use client::backup_rows::{self, Commit};
 use client::control::{ControlError, Rpc, request_id};
-use client::records::{self, Commit};
 use errors::ErrorCode;
 use proto::text::format_size;
 use repository::Depth;
-use schema::backups::{RepositoryConfig, Stored, VolumeStatus, volume_record_name};
+use schema::backups::state::Stored;
+use schema::backups::volume_record_name;
+use schema::rows::{
+    ArchiveResult, ColdState, ColdVolume, ListedSnapshot, RepositoryConfig, Rule, VolumeStatus,
+};
 use schema::tiers::plan::{Inventory, Step};
-use schema::tiers::{Action, ColdState, ColdVolume, ListedSnapshot, Rule, Tier};
-use serde_json::json;
+use schema::tiers::{Action, Tier};
 
-/// Returns a volume, which must exist, and the record of its cold copy.
+/// Returns a volume, which must exist, and the row of its cold copy.
 pub async fn load(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, Option<Stored<ColdVolume>>)> {
     let missing =
         || Error::new(ErrorCode::NOT_FOUND, format!("No such volume: {name}")).fix("blockctl volume list");
     let volume = volumes::find(daemon, name).await?.ok_or_else(missing)?;
-    let record = records::get(&daemon.control, &volume.id.to_string()).await?;
-    Ok((volume, record))
+    let row = backup_rows::get(&daemon.control, &volume.id.to_string()).await?;
+    Ok((volume, row))
 }
 
-/// Returns the commit that stores `record` with this state.
-pub fn with_state(volume_id: u64, record: &ColdVolume, state: ColdState) -> Commit {
-    Commit::new().put(&volume_id.to_string(), &ColdVolume { state, ..record.clone() })
+/// Returns the commit that stores `row` with this state.
+pub fn with_state(volume_id: u64, row: &ColdVolume, state: ColdState) -> Commit {
+    Commit::new().put(&volume_id.to_string(), &ColdVolume { state: state.into(), ..row.clone() })
 }
 
 fn refusal(name: &str, cause: impl AsRef<str>) -> Error {
@@ -60,7 +64,7 @@ async fn check_unneeded(daemon: &Daemon, name: &str) -> Result<()> {
 /// Returns whether a rule still asks for `object` to go cold. The task may have been queued for hours.
 async fn is_still_due(daemon: &Daemon, rule: &str, object: &str) -> Result<bool> {
     let is_enabled =
-        records::get::<Rule>(&daemon.control, rule).await?.is_some_and(|rule| rule.value.enabled);
+        backup_rows::get::<Rule>(&daemon.control, rule).await?.is_some_and(|rule| rule.value.spec.enabled);
 
     let is_due = |step: &Step| {
         step.object() == object && step.action == Action::Move(Tier::Cold) && step.obstacle.is_none()
@@ -68,22 +72,26 @@ async fn is_still_due(daemon: &Daemon, rule: &str, object: &str) -> Result<bool>
     Ok(is_enabled && super::lifecycle::plan(daemon, Some(rule)).await?.iter().any(is_due))
 }
 
-fn skipped(rule: &str, object: &str) -> Outcome {
-    Outcome::new(format!("Rule {rule} no longer selects {object}"), json!({}))
+/// Returns the outcome of a task that has archived nothing.
+fn unchanged(volume: &str, message: String) -> Outcome {
+    Outcome::new(message, &ArchiveResult { volume: volume.into(), ..ArchiveResult::default() })
+}
+
+fn skipped(rule: &str, volume: &str, object: &str) -> Outcome {
+    unchanged(volume, format!("Rule {rule} no longer selects {object}"))
 }
 
 /// Returns the pool or the repository of a tier, if that has room for `bytes`.
 pub async fn admit(daemon: &Daemon, tier: Tier, bytes: u64) -> Result<String> {
     let inventory = Inventory {
-        records: records::read(&daemon.control, schema::backups::WATCHED).await?,
+        records: backup_rows::read(&daemon.control).await?,
         volumes: volumes::list(daemon).await?,
-        ..Inventory::default()
     };
     let unavailable = |cause| Error::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list");
     Ok(inventory.admit(tier, bytes).map_err(unavailable)?.location)
 }
 
-/// Checks that a volume may go cold, and returns its new record.
+/// Checks that a volume may go cold, and returns its new row.
 async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVolume>) -> Result<ColdVolume> {
     let name = &volume.name;
     if let Some(hold) = &volume.hold {
@@ -94,62 +102,61 @@ async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVol
     check_unneeded(daemon, name).await?;
     let bytes = volume.used.unwrap_or(0);
     let repository = admit(daemon, Tier::Cold, bytes).await?;
-    if let Some(old) = old.filter(|old| old.state == ColdState::Recalled) {
+    if let Some(old) = old.filter(|old| old.state() == ColdState::Recalled) {
         let repo = repositories::open(daemon, &old.repository).await?;
         ColdPins::fetch(&repo).await?.release(&repo, cold_copy::id_of(old)).await?;
     }
     let branch = volume.branch;
-    let state = ColdState::Archiving;
     let since_ms = daemon.now_ms();
-    let record = ColdVolume {
+    let row = ColdVolume {
         volume: name.clone(),
         branch,
         repository,
-        state,
+        state: ColdState::Archiving.into(),
         bytes,
         since_ms,
         size: 0,
         snapshots: None,
     };
-    let pins = ColdPins::fetch(&repositories::open(daemon, &record.repository).await?).await?;
-    if old.is_some_and(|old| old.state == ColdState::Conflict) || pins.find(&record, branch).is_some() {
+    let pins = ColdPins::fetch(&repositories::open(daemon, &row.repository).await?).await?;
+    if old.is_some_and(|old| old.state() == ColdState::Conflict) || pins.find(&row, branch).is_some() {
         return Err(refusal(name, "it has a cold copy from before a loss of metadata")
             .fix(format!("blockctl volume move --recall {name}")));
     }
-    Ok(record)
+    Ok(row)
 }
 
 pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let (volume, stored) = load(daemon, name).await?;
     let version = stored.as_ref().map_or(0, |stored| stored.version);
-    let record = match stored.map(|stored| stored.value) {
-        Some(record) if matches!(record.state, ColdState::Cold | ColdState::Recalling) => {
-            return Ok(Outcome::new(format!("Volume {name} is already cold"), json!({"volume": name})));
+    let row = match stored.map(|stored| stored.value) {
+        Some(row) if matches!(row.state(), ColdState::Cold | ColdState::Recalling) => {
+            return Ok(unchanged(name, format!("Volume {name} is already cold")));
         }
-        Some(record) if record.state == ColdState::Archiving || record.state.is_cold() => record,
+        Some(row) if row.state() == ColdState::Archiving || row.state().is_cold() => row,
         old => match rule {
-            Some(rule) if !is_still_due(daemon, rule, name).await? => return Ok(skipped(rule, name)),
+            Some(rule) if !is_still_due(daemon, rule, name).await? => return Ok(skipped(rule, name, name)),
             _ => begin(daemon, &volume, old.as_ref()).await?,
         },
     };
     let commit =
-        with_state(volume.id, &record, record.state).expect::<ColdVolume>(&volume.id.to_string(), version);
+        with_state(volume.id, &row, row.state()).expect::<ColdVolume>(&volume.id.to_string(), version);
     let reason = format!("being moved to the cold tier; to stop that, run: blockctl job cancel {}", job.id());
     let held = volumes::hold(job, commit, (volume.id, name), HoldKind::Cold, &reason).await?;
-    let repo = repositories::open(daemon, &record.repository).await?;
-    let copy = match ColdPins::fetch(&repo).await?.find(&record, volume.branch) {
+    let repo = repositories::open(daemon, &row.repository).await?;
+    let copy = match ColdPins::fetch(&repo).await?.find(&row, volume.branch) {
         Some(copy) => copy,
-        None if record.state == ColdState::Archiving => make_copy(job, &repo, &held, record).await?,
+        None if row.state() == ColdState::Archiving => make_copy(job, &repo, &held, row).await?,
         None => return Err(super::recall::missing_copy(name, &repo)),
     };
     // The copy may reuse backups whose locks have expired, and its pins have none yet.
     let mut ids = Vec::from_iter(copy.snapshots.iter().map(|snapshot| snapshot.backup.clone()));
     ids.push(copy.contents.clone());
     repo.renew_locks(Some(&ids)).await?;
-    let mut commit = with_state(volume.id, &copy.record, ColdState::Freeing);
+    let mut commit = with_state(volume.id, &copy.row(), ColdState::Freeing);
     // A cold volume is not backed up, so the results of its backups must not raise an alert.
-    for repository in records::list::<RepositoryConfig>(&daemon.control).await? {
+    for repository in backup_rows::list::<RepositoryConfig>(&daemon.control).await? {
         commit = commit.delete::<VolumeStatus>(&volume_record_name(&repository.name, name));
     }
     let held =
@@ -160,10 +167,14 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
     let size = format_size(copy.record.bytes);
     let snapshots = copy.snapshots.len();
     let message = format!("Moved volume {name} to the cold tier{by_rule} ({size}, snapshots: {snapshots})");
-    let result =
-        json!({"volume": name, "bytes": copy.record.bytes, "snapshots": snapshots, "backup": copy.contents});
-    let commit = with_state(volume.id, &copy.record, ColdState::Cold);
-    Ok(Outcome::new(message, result).with(commit).logged(EventKind::LifecycleArchived))
+    let result = ArchiveResult {
+        volume: name.into(),
+        backup: Some(copy.contents.clone()),
+        bytes: copy.record.bytes,
+        snapshots: snapshots as u64,
+    };
+    let commit = with_state(volume.id, &copy.row(), ColdState::Cold);
+    Ok(Outcome::new(message, &result).with(commit).logged(EventKind::LifecycleArchived))
 }
 
 /// Returns whether this snapshot only served to back up the contents of a volume that was going cold.
@@ -173,7 +184,7 @@ fn is_temporary(snapshot: &v1::Snapshot) -> bool {
 
 /// Backs a snapshot up from all its data, so that the backup depends on no label and on no map of changes.
 async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Result<String> {
-    let made: Option<String> = job.recall("full_backup");
+    let made = job.checkpoint().full_backup;
     let full = made.is_none() || made.as_ref() != snapshot.marks().backups.get(&repo.name);
     let options = BackupOptions {
         full,
@@ -182,7 +193,8 @@ async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Resul
         ..Default::default()
     };
     let id = transfer::back_up(job, repo, snapshot, &options).await?.id;
-    job.remember("full_backup", &id).await.map(|()| id)
+    job.remember(|saved| saved.full_backup = Some(id.clone())).await?;
+    Ok(id)
 }
 
 /// Reads the backups of snapshots, and compares each with its snapshot. After a failure, the next attempt backs up the
@@ -216,7 +228,7 @@ async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> R
 }
 
 /// Backs up, pins, verifies and seals the snapshots and the contents of a held volume.
-async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolume) -> Result<ColdCopy> {
+async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, row: ColdVolume) -> Result<ColdCopy> {
     let daemon = &*job.daemon;
     let name = &volume.name;
     let head =
@@ -230,13 +242,8 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolu
     {
         let backup = transfer::back_up(job, repo, &snapshot, &BackupOptions::default()).await?.id;
         // A retention may have deleted an existing backup just now.
-        cold_copy::pin(repo, &record, &backup).await.map_err(Error::temporary)?;
-        snapshots.push(ColdSnapshot {
-            name: volumes::names(&snapshot).1.into(),
-            id: snapshot.id.clone(),
-            labels: schema::marks::encode(snapshot.labels.clone(), snapshot.marks.as_ref()),
-            backup: backup.clone(),
-        });
+        cold_copy::pin(repo, &row, &backup).await.map_err(Error::temporary)?;
+        snapshots.push(ColdSnapshot::new(&snapshot, backup.clone()));
         if snapshot.policy.is_empty() && snapshot.marks().policy.is_none() {
             listed.push(ListedSnapshot {
                 name: volumes::names(&snapshot).1.into(),
@@ -248,18 +255,18 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolu
         backups.push((snapshot, backup));
     }
     let contents = back_up_fully(job, repo, &head).await?;
-    cold_copy::pin(repo, &record, &contents).await.map_err(Error::temporary)?;
+    cold_copy::pin(repo, &row, &contents).await.map_err(Error::temporary)?;
     backups.push((head.clone(), contents.clone()));
     verify(job, repo, &backups).await?;
-    if head.branch != record.branch || !held::equals(daemon, volume, &head).await? {
+    if head.branch != row.branch || !held::equals(daemon, volume, &head).await? {
         return Err(refusal(name, "it was rolled back or resized meanwhile").fix("run the command again"));
     }
     check_unneeded(daemon, name).await?;
     // metad's figure is an estimate, which may not include the latest writes.
-    let bytes = record.bytes.max(repo.manifest(&contents).await?.data_bytes);
+    let bytes = row.bytes.max(repo.manifest(&contents).await?.data_bytes);
     job.commit(Commit::new()).await?;
-    let record = ColdVolume { bytes, snapshots: ListedSnapshot::list(listed), ..record };
-    let copy = ColdCopy { record, snapshots, contents };
+    let row = ColdVolume { bytes, snapshots: ListedSnapshot::list(listed), ..row };
+    let copy = ColdCopy { record: row.into(), snapshots, contents };
     cold_copy::seal(repo, &copy).await.map(|()| copy)
 }
 
@@ -284,25 +291,25 @@ async fn free(job: &Job, volume: &HeldVolume, copy: &ColdCopy) -> Result<()> {
 /// Releases a volume whose cold copy was not completed. The daemons remove its pins later.
 pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
     let daemon = &*job.daemon;
-    let (volume, record) = match load(daemon, name).await {
+    let (volume, row) = match load(daemon, name).await {
         Err(error) if error.is_not_found() => return Ok(Commit::new()),
         found => found?,
     };
-    let Some(record) = record.filter(|record| record.value.state == ColdState::Archiving) else {
+    let Some(row) = row.filter(|row| row.value.state() == ColdState::Archiving) else {
         return Ok(Commit::new());
     };
     for snapshot in volumes::snapshots(daemon, name).await?.iter().filter(|snapshot| is_temporary(snapshot)) {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }
     // The copy may have been sealed. In this state, it is released even then.
-    Ok(with_state(volume.id, &record.value, ColdState::Recalled).release(volume.id))
+    Ok(with_state(volume.id, &row.value, ColdState::Recalled).release(volume.id))
 }
 
 pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let object = format!("{volume}@{name}");
     if !is_still_due(daemon, rule, &object).await? {
-        return Ok(skipped(rule, &object));
+        return Ok(skipped(rule, volume, &object));
     }
     let repo = repositories::open(daemon, &admit(daemon, Tier::Cold, 0).await?).await?;
     let snapshot = volumes::snapshot(daemon, volume, name).await?;
@@ -315,8 +322,9 @@ pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result
         && volumes::snapshot(daemon, volume, name).await?.id == snapshot.id
         && volumes::try_delete_snapshot(daemon, &snapshot).await?;
     if !is_deleted {
-        return Ok(skipped(rule, &object));
+        return Ok(skipped(rule, volume, &object));
     }
     let message = format!("Moved snapshot {object} to {} as backup {id} by rule {rule}", repo.name);
-    Ok(Outcome::new(message, json!({"backup": id})).logged(EventKind::LifecycleArchived))
+    let result = ArchiveResult { volume: volume.into(), backup: Some(id), bytes: 0, snapshots: 1 };
+    Ok(Outcome::new(message, &result).logged(EventKind::LifecycleArchived))
 }

@@ -9,44 +9,21 @@
 //! - The seal is removed only after a recall, on an administrator's request, or when the volume has been erased.
 
 use crate::Result;
+use crate::format::{ColdCopy, SEAL_SUFFIX, cold_pin_prefix};
 use crate::repositories::Repo;
 use repository::Pin;
-use schema::tiers::ColdVolume;
-use serde::{Deserialize, Serialize};
+use schema::rows::ColdVolume;
 use std::collections::BTreeMap;
-
-const SEAL_SUFFIX: &str = " complete";
-
-/// Everything that a recall needs.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ColdCopy {
-    /// The volume's record when the copy was made.
-    pub record: ColdVolume,
-    /// The snapshots, oldest first.
-    pub snapshots: Vec<ColdSnapshot>,
-    /// The ID of the backup of the volume's contents.
-    pub contents: String,
-}
-
-/// A snapshot of a cold volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ColdSnapshot {
-    pub name: String,
-    pub id: Vec<u8>,
-    pub labels: BTreeMap<String, String>,
-    /// The ID of its backup.
-    pub backup: String,
-}
 
 /// Identifies a cold copy within a cluster: the volume's branch, and [`ColdVolume::since_ms`].
 pub type CopyId = (u64, u64);
 
-pub fn id_of(record: &ColdVolume) -> CopyId {
-    (record.branch, record.since_ms)
+pub fn id_of(row: &ColdVolume) -> CopyId {
+    (row.branch, row.since_ms)
 }
 
 fn pin_name(repo: &Repo, (branch, since_ms): CopyId) -> String {
-    format!("cold {} {branch} {since_ms}", repo.cluster)
+    format!("{}{branch} {since_ms}", cold_pin_prefix(&repo.cluster))
 }
 
 /// Returns the reason of the hold of a cold volume.
@@ -55,14 +32,14 @@ pub fn hold_reason(volume: &str) -> String {
 }
 
 /// Pins a backup that will belong to the copy.
-pub async fn pin(repo: &Repo, record: &ColdVolume, backup: &str) -> Result<()> {
-    let note = format!("cold volume {} of cluster {}", record.volume, repo.cluster_name);
-    Ok(repo.pin(backup, &pin_name(repo, id_of(record)), &note).await?)
+pub async fn pin(repo: &Repo, row: &ColdVolume, backup: &str) -> Result<()> {
+    let note = format!("cold volume {} of cluster {}", row.volume, repo.cluster_name);
+    Ok(repo.pin(backup, &pin_name(repo, id_of(row)), &note).await?)
 }
 
 /// Declares the copy complete and verified.
 pub async fn seal(repo: &Repo, copy: &ColdCopy) -> Result<()> {
-    let name = pin_name(repo, id_of(&copy.record)) + SEAL_SUFFIX;
+    let name = pin_name(repo, id_of(&copy.row())) + SEAL_SUFFIX;
     Ok(repo.pin(&copy.contents, &name, &serde_json::json!(copy).to_string()).await?)
 }
 
@@ -75,7 +52,7 @@ impl ColdPins {
     }
 
     pub fn select(cluster: &str, pins: &[Pin]) -> ColdPins {
-        let prefix = format!("cold {cluster} ");
+        let prefix = cold_pin_prefix(cluster);
         let parse = |pin: &Pin| {
             let mut words = pin.name.strip_prefix(&prefix)?.split(' ');
             Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
@@ -103,18 +80,15 @@ impl ColdPins {
         serde_json::from_str(&seal.note).ok()
     }
 
-    /// Returns the sealed copy of a volume whose branch is now `branch`. If the record is outdated, that may be a
-    /// later copy than the record's.
-    pub fn find(&self, record: &ColdVolume, branch: u64) -> Option<ColdCopy> {
+    /// Returns the sealed copy of a volume whose branch is now `branch`. If the row is outdated, that may be a
+    /// later copy than the row's.
+    pub fn find(&self, row: &ColdVolume, branch: u64) -> Option<ColdCopy> {
         let later = || {
-            self.ids()
-                .rev()
-                .filter(|id| [record.branch, branch].contains(&id.0))
-                .find_map(|id| self.sealed(id))
+            self.ids().rev().filter(|id| [row.branch, branch].contains(&id.0)).find_map(|id| self.sealed(id))
         };
-        let mut copy = self.sealed(id_of(record)).or_else(later)?;
+        let mut copy = self.sealed(id_of(row)).or_else(later)?;
         // After a loss of metadata, the repository may have been added under another name.
-        copy.record.repository.clone_from(&record.repository);
+        copy.record.repository.clone_from(&row.repository);
         Some(copy)
     }
 

@@ -3,16 +3,17 @@
 //! Every daemon lists the IDs in the repository at the source's interval. A manifest never changes, so it reads each
 //! only once.
 
+use crate::format::GROUP_MEMBERS;
 use crate::repositories::{self, Repo};
 use crate::service::millis;
 use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
-use crate::transfer::GROUP_MEMBERS;
 use crate::{Daemon, Result, history, volumes};
-use client::records::Commit;
+use client::backup_rows::Commit;
 use repository::cluster::{LINEAGE, lineage};
 use repository::{Kind, Manifest};
-use schema::backups::{Records, RepositoryConfig, Stored, Work};
-use schema::tiers::{Standby, StandbySource, TierWork};
+use schema::backups::state::{BackupState, Stored};
+use schema::rows::task_work::Work;
+use schema::rows::{RepositoryConfig, Standby, StandbySource, SyncWork};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -167,22 +168,19 @@ pub async fn schedule(daemon: &Daemon) {
     let mut watchers = BTreeMap::<String, Watcher>::new();
     loop {
         tokio::time::sleep(TICK).await;
-        let records = daemon.records();
-        let mut sources = records.all::<StandbySource>();
-        let standbys = records.all::<Standby>();
+        let state = daemon.state();
+        let mut sources = state.all::<StandbySource>();
+        let standbys = state.all::<Standby>();
         sources.retain(|source| {
             !source.value.patterns.is_empty()
                 || standbys.iter().any(|standby| standby.value.repository == source.name)
         });
         watchers.retain(|name, _| sources.iter().any(|source| source.name == *name));
-        for source in sources.into_iter().filter(|_| !records.is_paused()) {
+        for source in sources.into_iter().filter(|_| !state.is_paused) {
             let watcher = watchers.entry(source.name.clone()).or_default();
             if watcher.checked.is_none_or(|checked| millis(checked.elapsed()) >= source.value.interval_ms) {
                 watcher.checked = Some(Instant::now());
-                log_failure(
-                    watcher.check(daemon, &records, &source).await,
-                    "look for new backups of standbys",
-                );
+                log_failure(watcher.check(daemon, &state, &source).await, "look for new backups of standbys");
             }
         }
     }
@@ -192,11 +190,11 @@ impl Watcher {
     async fn check(
         &mut self,
         daemon: &Daemon,
-        records: &Records,
+        state: &BackupState,
         source: &Stored<StandbySource>,
     ) -> Result<()> {
         // After a failure the repository is opened again, because its credentials may have changed.
-        let version = records.version::<RepositoryConfig>(&source.name);
+        let version = state.version::<RepositoryConfig>(&source.name);
         let repo = match self.repo.take().filter(|(_, opened)| *opened == version) {
             Some((repo, _)) => repo,
             None => repositories::open(daemon, &source.name).await?,
@@ -227,11 +225,11 @@ impl Watcher {
         source: &Stored<StandbySource>,
         cluster: &str,
     ) -> Result<()> {
-        let records = daemon.records();
+        let state = daemon.state();
         let now = daemon.now_ms();
         let index = Index::new(self.manifests.values());
         let mut standbys: BTreeMap<_, _> =
-            records.all::<Standby>().into_iter().map(|found| (found.name, found.value)).collect();
+            state.all::<Standby>().into_iter().map(|found| (found.name, found.value)).collect();
         let mut new = index.unfollowed(&standbys, cluster);
         new.retain(|name| !standbys.contains_key(name) && source.value.selects(name));
         if !new.is_empty() {
@@ -250,12 +248,12 @@ impl Watcher {
         {
             let changed = Standby { replaced: !standby.replaced, ..standby.clone() };
             Commit::new()
-                .replace(name, records.version::<Standby>(name), &changed)
+                .replace(name, state.version::<Standby>(name), &changed)
                 .try_send(&daemon.control)
                 .await?;
         }
 
-        let pending = pending(&records);
+        let pending = pending(&state);
         let retry_ms = RETRY_INTERVALS.saturating_mul(source.value.interval_ms);
         let must_wait = |target: &&Manifest| {
             let standby = &standbys[&target.volume];
@@ -273,12 +271,12 @@ impl Watcher {
             .filter(|group| group.iter().any(is_behind) && !group.iter().any(must_wait))
         {
             let volumes = Vec::from_iter(group.iter().map(|target| target.volume.clone()));
-            // Rewriting the records makes the same commit of another daemon fail.
+            // Rewriting the rows makes the same commit of another daemon fail.
             let mut commit = Commit::new().expect::<StandbySource>(&source.name, source.version);
             for name in &volumes {
-                commit = commit.replace(name, records.version::<Standby>(name), &standbys[name]);
+                commit = commit.replace(name, state.version::<Standby>(name), &standbys[name]);
             }
-            let work = Work::Tier(TierWork::Sync { repository: source.name.clone(), volumes });
+            let work = Work::Sync(SyncWork { repository: source.name.clone(), volumes });
             let submitted = commit.submit(&daemon.control, &work).await;
             log_failure(submitted.map(drop).map_err(Into::into), "start the update of a standby");
         }

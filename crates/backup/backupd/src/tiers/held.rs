@@ -5,12 +5,12 @@ use crate::repositories::Repo;
 use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result, transfer};
 use api::v1::{self, Marks, Purpose};
+use client::backup_rows::Commit;
 use client::control::Rpc;
-use client::records::Commit;
 use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
 use repository::Manifest;
-use schema::tiers::Start;
+use schema::rows::Start;
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
@@ -208,12 +208,12 @@ pub async fn preserve(job: &Job, volume: &HeldVolume, prefix: &str) -> Result<()
     if !all.contains(&full_name) {
         all.push(full_name);
     }
-    job.remember("preserved", all).await
+    job.remember(|saved| saved.preserved = all).await
 }
 
 /// Returns the full names of the snapshots that [`preserve`] has taken for this task.
 pub fn preserved(job: &Job) -> Vec<String> {
-    job.recall("preserved").unwrap_or_default()
+    job.checkpoint().preserved
 }
 
 /// Returns the volume to its snapshot. Later writes are lost.

@@ -3,15 +3,15 @@
 use crate::tiers::pending::pending;
 use crate::{Daemon, Job, Outcome, Result, volumes};
 use api::v1::{self, EventKind};
+use client::backup_rows::{self, Commit};
 use client::control::{Rpc, request_id};
-use client::records::{self, Commit};
 use proto::JobId;
-use schema::backups::Work;
+use schema::rows::task_work::Work;
+use schema::rows::{ArchiveSnapshotWork, ArchiveWork, LifecycleResult, TierConfig};
 use schema::tiers::plan::Step;
-use schema::tiers::{Action, Tier, TierConfig, TierWork};
-use serde_json::json;
+use schema::tiers::{Action, Tier};
 
-/// The most steps that a task's result lists. It must fit into a record.
+/// The most steps that a task's result lists. It must fit into a row.
 const LISTED_MAX: usize = 500;
 
 /// Returns what the enabled rules ask for now, or what only `rule` does.
@@ -58,7 +58,7 @@ pub async fn run(job: &Job) -> Result<Outcome> {
     } else {
         "Applied the rules"
     };
-    Ok(Outcome::new(message, json!({"steps": lines, "failed": failed, "jobs": jobs})))
+    Ok(Outcome::new(message, &LifecycleResult { steps: lines, failed, jobs }))
 }
 
 /// Queues the move of an object to the cold tier, unless it is queued already.
@@ -66,13 +66,13 @@ async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<JobId>> {
     let volume = step.volume.clone();
     let rule = step.rule.clone();
     let work = match step.snapshot.clone() {
-        Some(snapshot) => TierWork::ArchiveSnapshot { volume, snapshot, rule },
-        None => TierWork::Archive { volume, rule: Some(rule) },
+        Some(snapshot) => Work::ArchiveSnapshot(ArchiveSnapshotWork { volume, snapshot, rule }),
+        None => Work::Archive(ArchiveWork { volume, rule: Some(rule) }),
     };
-    if pending(&daemon.records()).contains(&work) {
+    if pending(&daemon.state()).contains(&work) {
         return Ok(None);
     }
-    Ok(Commit::new().submit(&daemon.control, &Work::Tier(work)).await?.pop().map(JobId))
+    Ok(Commit::new().submit(&daemon.control, &work).await?.pop().map(JobId))
 }
 
 /// Takes a step that needs only a request to metad, and returns its description.
@@ -83,8 +83,9 @@ async fn take(job: &Job, step: &Step) -> Result<String> {
 
     let (kind, text) = match (step.action, step.snapshot.clone()) {
         (Action::Move(tier), _) => {
-            let pool =
-                records::get::<TierConfig>(control, tier.as_str()).await?.map(|config| config.value.location);
+            let pool = backup_rows::get::<TierConfig>(control, tier.as_str())
+                .await?
+                .map(|config| config.value.location);
             let pool = pool.unwrap_or_default();
             let text = format!("Moving volume {name} to the {tier} tier (pool {pool}) by rule {rule}");
             volumes::start_move(&job.daemon, name, pool).await?;

@@ -1,21 +1,20 @@
 //! The queued tasks of tiers, which the periodic checks must not disturb.
 
 use crate::Result;
-use schema::backups::{Records, Task, Work};
-use schema::tiers::TierWork;
+use schema::backups::state::BackupState;
+use schema::rows::task_work::Work;
 use std::time::Duration;
 
-/// How often the schedulers look at the daemon's copy of the records.
+/// How often the schedulers look at the daemon's copy of the state.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 
 /// Returns the work of this module that is queued or running.
-pub(crate) fn pending(records: &Records) -> Vec<TierWork> {
-    let tasks = records.all::<Task>().into_iter().filter(|task| !task.value.state.has_ended());
-    tasks.filter_map(|task| if let Work::Tier(work) = task.value.work { Some(work) } else { None }).collect()
+pub(crate) fn pending(state: &BackupState) -> Vec<Work> {
+    state.pending_tasks().filter(|task| task.work.is_tier()).map(|task| task.work.clone()).collect()
 }
 
 /// Returns whether any of `works` concerns this volume.
-pub(crate) fn is_busy(works: &[TierWork], volume: &str) -> bool {
+pub(crate) fn is_busy(works: &[Work], volume: &str) -> bool {
     works.iter().any(|work| work.volumes().iter().any(|name| name == volume))
 }
 

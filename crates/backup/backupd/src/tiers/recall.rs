@@ -1,34 +1,19 @@
 //! Brings a cold volume back, with its snapshots.
 
 use super::archive::{admit, load, with_state};
-use super::cold_copy::{self, ColdCopy, ColdPins, ColdSnapshot};
+use super::cold_copy::{self, ColdPins};
 use super::held;
+use crate::format::{ColdCopy, ColdSnapshot};
 use crate::repositories::{self, Repo};
+use crate::transfer::UNKNOWN_CONTENTS;
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
+use client::backup_rows::Commit;
 use client::control::{Rpc, request_id};
-use client::records::Commit;
 use errors::ErrorCode;
-use schema::tiers::{ColdState, ColdVolume, Start, Tier};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
-
-/// The checkpoint with the [`Progress`].
-const PROGRESS: &str = "recall";
-
-/// How far a recall has come.
-#[derive(Serialize, Deserialize)]
-struct Progress {
-    /// The number of snapshots that are done.
-    done: usize,
-    /// The volume's contents after the last of them.
-    start: Start,
-    /// The least final size. A cold volume can have been enlarged.
-    size: u64,
-    /// The snapshots that could not be restored, each with the reason.
-    skipped: Vec<String>,
-}
+use schema::rows::{ColdState, ColdVolume, RecallProgress, RecallResult, Start};
+use schema::tiers::Tier;
 
 pub fn missing_copy(name: &str, repo: &Repo) -> Error {
     Error::new(ErrorCode::COLD_COPY_MISSING, format!("repository {} has no complete cold copy of volume {name}", repo.name))
@@ -37,51 +22,47 @@ pub fn missing_copy(name: &str, repo: &Repo) -> Error {
 }
 
 async fn load_cold(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, ColdVolume)> {
-    let (volume, record) = load(daemon, name).await?;
-    let record = record
-        .map(|record| record.value)
-        .filter(|record| record.state.is_cold() || record.state == ColdState::Conflict);
+    let (volume, row) = load(daemon, name).await?;
+    let row =
+        row.map(|row| row.value).filter(|row| row.state().is_cold() || row.state() == ColdState::Conflict);
     let not_cold = || {
         Error::new(ErrorCode::NOT_COLD, format!("volume {name} is not cold"))
             .fix("blockctl tier list --volumes")
     };
-    Ok((volume, record.ok_or_else(not_cold)?))
+    Ok((volume, row.ok_or_else(not_cold)?))
 }
 
 /// Returns the commit that ends the hold. The daemons then remove the pins.
-fn release(volume_id: u64, record: &ColdVolume) -> Commit {
-    with_state(volume_id, record, ColdState::Recalled).release(volume_id)
+fn release(volume_id: u64, row: &ColdVolume) -> Commit {
+    with_state(volume_id, row, ColdState::Recalled).release(volume_id)
 }
 
 pub async fn abandon(job: &Job, name: &str) -> Result<Outcome> {
-    let (volume, record) = load_cold(&job.daemon, name).await?;
-    let message =
-        format!("Gave up the cold copy of volume {name}; its backups remain in {}", record.repository);
-    let commit = release(volume.id, &record).warning(EventKind::LifecycleAbandoned, &message);
-    Ok(Outcome::new(message, json!({"volume": name})).with(commit))
+    let (volume, row) = load_cold(&job.daemon, name).await?;
+    let message = format!("Gave up the cold copy of volume {name}; its backups remain in {}", row.repository);
+    let commit = release(volume.id, &row).warning(EventKind::LifecycleAbandoned, &message);
+    Ok(Outcome::new(message, &RecallResult { volume: name.into(), ..RecallResult::default() }).with(commit))
 }
 
 pub async fn run(job: &Job, name: &str, tier: Option<Tier>, skip_damaged: bool) -> Result<Outcome> {
     let daemon = &*job.daemon;
-    let (volume, record) = load_cold(daemon, name).await?;
-    let repo = repositories::open(daemon, &record.repository).await?;
-    let copy = ColdPins::fetch(&repo)
-        .await?
-        .find(&record, volume.branch)
-        .ok_or_else(|| missing_copy(name, &repo))?;
+    let (volume, row) = load_cold(daemon, name).await?;
+    let repo = repositories::open(daemon, &row.repository).await?;
+    let copy =
+        ColdPins::fetch(&repo).await?.find(&row, volume.branch).ok_or_else(|| missing_copy(name, &repo))?;
     let reason = cold_copy::hold_reason(name);
     let held = volumes::hold(job, Commit::new(), (volume.id, name), HoldKind::Cold, &reason).await?;
     if let Some(tier) = tier {
-        move_to(job, &volume, tier, record.bytes).await?;
+        move_to(job, &volume, tier, row.bytes).await?;
     }
-    let mut progress = match job.recall(PROGRESS) {
+    let mut progress = match job.checkpoint().recall {
         Some(progress) => progress,
-        None => begin(job, &held, &volume, &record, &copy).await?,
+        None => begin(job, &held, &volume, &row, &copy).await?,
     };
-    for snapshot in copy.snapshots.iter().skip(progress.done) {
+    for snapshot in copy.snapshots.iter().skip(progress.done as usize) {
         restore_snapshot(job, &repo, &held, snapshot, skip_damaged, &mut progress).await?;
         progress.done += 1;
-        job.remember(PROGRESS, &progress).await?;
+        job.remember(|saved| saved.recall = Some(progress.clone())).await?;
     }
     let manifest = repo.manifest(&copy.contents).await?;
     held::write(job, &repo, &manifest, &held, &progress.start).await?;
@@ -92,19 +73,24 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>, skip_damaged: bool) 
     let mut lines = vec![format!("Recalled volume {name} from {} (snapshots: {snapshots})", repo.name)];
     lines.extend(preserved.iter().map(|name| format!("The previous contents are in snapshot {name}")));
     lines.extend(progress.skipped.iter().map(|reason| format!("Left out snapshot {reason}")));
-    let commit = release(volume.id, &copy.record);
+    let commit = release(volume.id, &copy.row());
     let commit = match lines.len() {
         1 => commit.event(EventKind::LifecycleRecalled, &lines[0]),
         _ => commit.warning(EventKind::LifecycleRecalled, &lines.join(". ")),
     };
-    let result = json!({"volume": name, "snapshots": snapshots, "skipped": progress.skipped, "safety_snapshots": preserved});
-    Ok(Outcome::new(lines.join("\n"), result).with(commit))
+    let result = RecallResult {
+        volume: name.into(),
+        snapshots: snapshots as u64,
+        skipped: progress.skipped,
+        safety_snapshots: preserved,
+    };
+    Ok(Outcome::new(lines.join("\n"), &result).with(commit))
 }
 
 /// Frees the data that an unfinished recall has written, so that the volume is cold as before.
 pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
-    let Some(progress) = job.recall::<Progress>(PROGRESS) else { return Ok(Commit::new()) };
-    let (volume, record) = match load_cold(&job.daemon, name).await {
+    let Some(progress) = job.checkpoint().recall else { return Ok(Commit::new()) };
+    let (volume, row) = match load_cold(&job.daemon, name).await {
         Err(error) if !error.is_temporary() => return Ok(Commit::new()),
         found => found?,
     };
@@ -112,17 +98,15 @@ pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
         volumes::hold(job, Commit::new(), (volume.id, name), HoldKind::Cold, &cold_copy::hold_reason(name))
             .await?;
     // If the cleanup is interrupted, the recall may run again, and must not rely on what it has written.
-    job.note(crate::transfer::RESTORED, ());
-    job.remember(
-        PROGRESS,
-        Progress { done: 0, start: Start::Unknown, skipped: Vec::new(), size: progress.size },
-    )
-    .await?;
+    let restart =
+        RecallProgress { done: 0, start: UNKNOWN_CONTENTS, skipped: Vec::new(), size: progress.size };
+    job.note(|saved| saved.restored = None);
+    job.remember(|saved| saved.recall = Some(restart)).await?;
     held::discard(job, &held).await?;
     if progress.size > 0 {
         held::resize(job, &held, progress.size).await?;
     }
-    Ok(with_state(volume.id, &record, ColdState::Cold))
+    Ok(with_state(volume.id, &row, ColdState::Cold))
 }
 
 /// Moves the volume into a tier's pool while it is empty, which copies nothing.
@@ -139,30 +123,26 @@ async fn begin(
     job: &Job,
     held: &HeldVolume,
     volume: &v1::VolumeSummary,
-    record: &ColdVolume,
+    row: &ColdVolume,
     copy: &ColdCopy,
-) -> Result<Progress> {
+) -> Result<RecallProgress> {
     let is_empty = held::is_empty(&job.daemon, held).await?;
     // In the other states, the contents are the remains of an interrupted task.
-    let is_untouched = matches!(record.state, ColdState::Cold | ColdState::Conflict);
+    let is_untouched = matches!(row.state(), ColdState::Cold | ColdState::Conflict);
     if !is_empty && (is_untouched || volume.branch != copy.record.branch) {
         held::preserve(job, held, "before-recall").await?;
     }
-    let start = if is_empty { Start::Zeroes } else { Start::Unknown };
-    let progress = Progress {
+    let start = if is_empty { Start::zeroes() } else { UNKNOWN_CONTENTS };
+    let progress = RecallProgress {
         done: 0,
         start,
-        size: record.size.max(if record.state == ColdState::Recalling { 0 } else { volume.size }),
+        size: row.size.max(if row.state() == ColdState::Recalling { 0 } else { volume.size }),
         skipped: Vec::new(),
     };
-    job.note(PROGRESS, &progress);
-    job.commit(with_state(
-        volume.id,
-        &ColdVolume { size: progress.size, ..copy.record.clone() },
-        ColdState::Recalling,
-    ))
-    .await
-    .map(|()| progress)
+    job.note(|saved| saved.recall = Some(progress.clone()));
+    job.commit(with_state(volume.id, &ColdVolume { size: progress.size, ..copy.row() }, ColdState::Recalling))
+        .await
+        .map(|()| progress)
 }
 
 /// Restores one snapshot. Its backup is its only copy, so it is left out only on the administrator's request.
@@ -172,32 +152,44 @@ async fn restore_snapshot(
     volume: &HeldVolume,
     snapshot: &ColdSnapshot,
     skip_damaged: bool,
-    progress: &mut Progress,
+    progress: &mut RecallProgress,
 ) -> Result<()> {
     if let Some(existing) =
         volumes::snapshots(&job.daemon, &volume.name).await?.iter().find(|other| other.id == snapshot.id)
     {
         // An earlier attempt may have written it without noting that.
-        progress.start = Start::Unknown;
+        progress.start = UNKNOWN_CONTENTS;
         return finish_snapshot(job, existing).await;
     }
     let write = async {
         held::write(job, repo, &repo.manifest(&snapshot.backup).await?, volume, &progress.start).await
     };
     match write.await {
-Ok(_) => {
-progress.start = Start::Backup(snapshot.backup.clone());
-create_snapshot(job, repo, volume, snapshot).await
-}
-Err(error) if !held::is_unusable_backup(&error) => Err(error),
-Err(error) if skip_damaged => {
-progress.start = Start::Unknown;
-progress.skipped.push(format!("{} (backup {}): {}", snapshot.name, snapshot.backup, error.failure().message));
-Ok(())
-}
-Err(error) => Err(error.cause(format!("snapshot {} needs it, so the volume stays cold", snapshot.name))
-.fix(format!("repair the repository and try again, or give the snapshot up: blockctl volume move --recall {} --skip-damaged", volume.name))),
-}
+        Ok(_) => {
+            progress.start = Start::of_backup(&snapshot.backup);
+            create_snapshot(job, repo, volume, snapshot).await
+        }
+        Err(error) if !held::is_unusable_backup(&error) => Err(error),
+        Err(error) if skip_damaged => {
+            progress.start = UNKNOWN_CONTENTS;
+            progress.skipped.push(format!(
+                "{} (backup {}): {}",
+                snapshot.name,
+                snapshot.backup,
+                error.failure().message
+            ));
+            Ok(())
+        }
+        Err(error) => {
+            let cause = format!("snapshot {} needs it, so the volume stays cold", snapshot.name);
+            let fix = format!(
+                "repair the repository and try again, or give the snapshot up: \
+                 blockctl volume move --recall {} --skip-damaged",
+                volume.name
+            );
+            Err(error.cause(cause).fix(fix))
+        }
+    }
 }
 
 /// Removes the mark that has allowed a snapshot of the held volume.
@@ -211,14 +203,14 @@ async fn finish_snapshot(job: &Job, snapshot: &v1::Snapshot) -> Result<()> {
 async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &ColdSnapshot) -> Result<()> {
     let daemon = &*job.daemon;
 
-    let mut marks = Marks { recalled: true, ..schema::marks::decode(&cold.labels).unwrap_or_default() };
+    let mut marks = Marks { recalled: true, ..cold.marks() };
     marks.backups.insert(repo.name.clone(), cold.backup.clone());
     if marks.purpose() == Purpose::Unspecified {
         marks.set_purpose(Purpose::Recall);
     }
     let request = v1::CreateSnapshotsRequest {
         names: vec![v1::SnapshotName { volume: volume.name.clone(), snapshot: cold.name.clone() }],
-        labels: schema::marks::labels(&cold.labels),
+        labels: cold.labels(),
         marks: Some(marks),
         ids: vec![cold.id.clone()],
         request_id: request_id(),

@@ -3,63 +3,46 @@
 //! # Invariants
 //!
 //! - The recovery point of a standby is a snapshot. The points of a group change in one commit.
-//! - Before an update first writes, the record describes it. A later update completes it, and a release without an
+//! - Before an update first writes, the row describes it. A later update completes it, and a release without an
 //!   update rolls it back, so a guest never sees a mixture of two backups.
 //! - Contents that no update has written are kept in a snapshot before they are replaced. This covers the way back
-//!   after a failover, and records that are outdated.
+//!   after a failover, and rows that are outdated.
 
 use super::follow::{self, Backups, Index};
 use super::{held, pending};
+use crate::format::{failback_pin_prefix, standby_pin_prefix};
 use crate::repositories::{self, Repo};
+use crate::transfer::UNKNOWN_CONTENTS;
 use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result, history, transfer};
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
-use client::records::{self, Commit};
+use client::backup_rows::{self, Commit};
 use errors::{ErrorCode, Failure, exit};
 use proto::text::{format_date, format_size};
 use repository::Manifest;
 use repository::cluster::lineage;
-use schema::backups::{Incident, Stored, VolumeStatus, volume_record_name};
-use schema::tiers::{RecoveryPoint, Standby, StandbySource, Start, Update};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
+use schema::backups::state::Stored;
+use schema::backups::volume_record_name;
+use schema::rows::{
+    Checkpoint, Incident, RecoveryPoint, Standby, StandbyFailures, StandbyReport, StandbySource,
+    StandbysResult, Start, Update, VolumeStatus,
+};
+use std::collections::BTreeMap;
 
-/// The checkpoint with a [`Report`] for each standby that is done.
-const REPORTS: &str = "reports";
 /// The most standbys that the message of a task describes.
 const LINES_MAX: usize = 200;
 
-/// Returns the start of the names of the pins with which `cluster` keeps the bases of its standbys.
-pub fn pin_prefix(cluster: &str) -> String {
-    format!("standby {cluster} ")
-}
-
-/// Returns the start of the names of the pins that keep the way back to `cluster` incremental.
-pub fn failback_pin_prefix(cluster: &str) -> String {
-    format!("failback {cluster} ")
-}
-
-/// The result of a task for one standby.
-#[derive(Clone, Serialize, Deserialize)]
-struct Report {
-    volume: String,
-    point: Option<RecoveryPoint>,
-    downloaded_bytes: u64,
-}
-
-fn add_reports(job: &Job, new: Vec<Report>) {
-    let mut reports: Vec<Report> = job.recall(REPORTS).unwrap_or_default();
-    reports.retain(|old| new.iter().all(|report| report.volume != old.volume));
-    reports.extend(new);
-    job.note(REPORTS, reports);
+fn add_reports(job: &Job, new: Vec<StandbyReport>) {
+    job.note(|saved| {
+        saved.standbys.retain(|old| new.iter().all(|report| report.volume != old.volume));
+        saved.standbys.extend(new);
+    });
 }
 
 /// Returns the outcome of a task, with a line from `describe` for each standby.
 fn outcome(job: &Job, describe: impl Fn(&str, Option<String>) -> String) -> Outcome {
-    let reports: Vec<Report> = job.recall(REPORTS).unwrap_or_default();
-    let preserved = held::preserved(job);
-    let line = |report: &Report| {
+    let Checkpoint { standbys: mut reports, preserved, standby_omissions: omitted, .. } = job.checkpoint();
+    let line = |report: &StandbyReport| {
         let point = report.point.as_ref().map(|point| {
             let text = format!("backup {} of {}", point.backup, format_date(point.taken_ms));
             match report.downloaded_bytes {
@@ -72,14 +55,13 @@ fn outcome(job: &Job, describe: impl Fn(&str, Option<String>) -> String) -> Outc
     let mut lines = Vec::from_iter(reports.iter().take(LINES_MAX).map(line));
     lines.extend((reports.len() > LINES_MAX).then(|| format!("... and {} more", reports.len() - LINES_MAX)));
     lines.extend(preserved.iter().map(|name| format!("The previous contents are in snapshot {name}")));
-    let omitted: BTreeSet<String> = job.recall("omitted").unwrap_or_default();
     lines.extend(
         omitted
             .iter()
             .map(|property| format!("This cluster refuses the property {property}, which was left out")),
     );
-    let shown = &reports[..reports.len().min(LINES_MAX)];
-    Outcome::new(lines.join("\n"), json!({"standbys": shown, "safety_snapshots": preserved}))
+    reports.truncate(LINES_MAX);
+    Outcome::new(lines.join("\n"), &StandbysResult { standbys: reports, safety_snapshots: preserved })
 }
 
 async fn load(daemon: &Daemon, name: &str) -> Result<Stored<Standby>> {
@@ -87,17 +69,17 @@ async fn load(daemon: &Daemon, name: &str) -> Result<Stored<Standby>> {
         Error::new(ErrorCode::NOT_A_STANDBY, format!("volume {name} is not a standby"))
             .fix("blockctl standby list")
     };
-    records::get(&daemon.control, name).await?.ok_or_else(missing)
+    backup_rows::get(&daemon.control, name).await?.ok_or_else(missing)
 }
 
 /// Returns those of `names` that are still standbys. An earlier attempt may have released the others.
 async fn load_all(daemon: &Daemon, names: &[String]) -> Result<Vec<Stored<Standby>>> {
-    let mut standbys = records::list::<Standby>(&daemon.control).await?;
+    let mut standbys = backup_rows::list::<Standby>(&daemon.control).await?;
     standbys.retain(|standby| names.contains(&standby.name));
     Ok(standbys)
 }
 
-/// Adds a change of a standby's record to `commit`.
+/// Adds a change of a standby's row to `commit`.
 async fn edit(
     daemon: &Daemon,
     commit: Commit,
@@ -109,14 +91,14 @@ async fn edit(
     Ok(commit.replace(name, version, &value))
 }
 
-/// Commits a change of a standby's record.
+/// Commits a change of a standby's row.
 async fn store(job: &Job, name: &str, change: impl FnOnce(&mut Standby)) -> Result<()> {
     job.commit(edit(&job.daemon, Commit::new(), name, change).await?).await
 }
 
 /// Adds to `commit` the deletion of standbys of one repository, and keeps its patterns from adding them again.
 pub async fn forget(daemon: &Daemon, mut commit: Commit, repository: &str, names: &[&str]) -> Result<Commit> {
-    if let Some(mut source) = records::get::<StandbySource>(&daemon.control, repository).await? {
+    if let Some(mut source) = backup_rows::get::<StandbySource>(&daemon.control, repository).await? {
         names.iter().for_each(|name| source.value.exclude(name));
         commit = commit.replace(repository, source.version, &source.value);
     }
@@ -148,7 +130,7 @@ async fn is_owner(repo: &Repo, name: &str) -> Result<bool> {
 
 /// Lists the backups of all standbys of a repository.
 async fn list_backups(daemon: &Daemon, repo: &Repo, index: &Index<'_>) -> Result<Backups> {
-    let standbys = records::list::<Standby>(&daemon.control)
+    let standbys = backup_rows::list::<Standby>(&daemon.control)
         .await?
         .into_iter()
         .filter(|standby| standby.value.repository == repo.name);
@@ -177,9 +159,8 @@ async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -
                 NewVolume { name, size, spec: &spec, overrides, kind: HoldKind::Standby, reason: &reason };
             volumes::forget_other_created(job, name).await?;
             let held = volumes::create_held(job, &new).await?;
-            let mut omitted: BTreeSet<String> = job.recall("omitted").unwrap_or_default();
-            omitted.extend(volumes::omitted_properties(job));
-            job.note("omitted", omitted);
+            let omitted = volumes::omitted_properties(job);
+            job.note(|saved| saved.standby_omissions.extend(omitted));
             held
         }
         Some(volume) if volume.id != standby.volume_id && !is_standby(&volume) => {
@@ -233,20 +214,23 @@ async fn find_start(
     if let Some((snapshot, id)) = &base
         && held::equals(daemon, volume, snapshot).await?
     {
-        return Ok((Start::Backup(id.clone()), Some((*snapshot).clone())));
+        return Ok((Start::of_backup(id), Some((*snapshot).clone())));
     }
     if base.is_none() && held::is_empty(daemon, volume).await? {
-        return Ok((Start::Zeroes, None));
+        return Ok((Start::zeroes(), None));
     }
-    if daemon.records().is_paused() && load(daemon, &volume.name).await?.value.point.is_some() {
-        return Err(Error::new(ErrorCode::CANNOT_BE_STANDBY, format!("standby {} has changed since the metadata was backed up", volume.name))
-.cause("it may have been promoted, and an update would replace its guest's data")
-.fix("to keep its contents, promote it with --offline; to update it, first run blockctl recovery resume"));
+    if daemon.state().is_paused && load(daemon, &volume.name).await?.value.point.is_some() {
+        let message = format!("standby {} has changed since the metadata was backed up", volume.name);
+        let fix = "to keep its contents, promote it with --offline; \
+                   to update it, first run blockctl recovery resume";
+        return Err(Error::new(ErrorCode::CANNOT_BE_STANDBY, message)
+            .cause("it may have been promoted, and an update would replace its guest's data")
+            .fix(fix));
     }
     held::preserve(job, volume, "diverged").await?;
-    let Some((snapshot, id)) = base else { return Ok((Start::Unknown, None)) };
+    let Some((snapshot, id)) = base else { return Ok((UNKNOWN_CONTENTS, None)) };
     held::roll_back(job, volume, snapshot).await?;
-    Ok((Start::Backup(id), None))
+    Ok((Start::of_backup(&id), None))
 }
 
 /// Completes an interrupted update unless it leads to `target` anyway, and returns where the next write starts from.
@@ -257,33 +241,33 @@ async fn resume(
     update: Update,
     target: &Manifest,
 ) -> Result<Start> {
-    if update.to == target.id || update.from == Start::Unknown {
+    if update.to == target.id || update.from == UNKNOWN_CONTENTS {
         return Ok(update.from);
     }
     let complete =
         async { held::write(job, repo, &repo.manifest(&update.to).await?, volume, &update.from).await };
     match complete.await {
-        Ok(_) => Ok(Start::Backup(update.to)),
-        Err(error) if held::is_unusable_backup(&error) => Ok(Start::Unknown),
+        Ok(_) => Ok(Start::of_backup(&update.to)),
+        Err(error) if held::is_unusable_backup(&error) => Ok(UNKNOWN_CONTENTS),
         Err(error) => Err(error),
     }
 }
 
 /// Makes a standby equal to `target`, and snapshots it. The caller records the new recovery point.
-async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume, Report)> {
+async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume, StandbyReport)> {
     let daemon = &*job.daemon;
     let name = &target.volume;
     let standby = load(daemon, name).await?.value;
     let volume = acquire(job, repo, &standby, target).await?;
     let note = format!("the base of a standby in cluster {}", repo.cluster_name);
-    repo.pin(&target.id, &(pin_prefix(&repo.cluster) + name), &note).await?;
+    repo.pin(&target.id, &(standby_pin_prefix(&repo.cluster) + name), &note).await?;
     let at = position(daemon, name).await?;
     let (from, equal) = match standby.update.filter(|update| update.position == at) {
         Some(update) => (resume(job, repo, &volume, update, target).await?, None),
         None => find_start(job, repo, &volume, target).await?,
     };
     let is_done =
-        |snapshot: &v1::Snapshot| is_update_snapshot(snapshot) && from == Start::Backup(target.id.clone());
+        |snapshot: &v1::Snapshot| is_update_snapshot(snapshot) && from == Start::of_backup(&target.id);
     let (snapshot, downloaded_bytes) = match equal.filter(is_done) {
         Some(snapshot) => (snapshot, 0),
         None => write(job, repo, &volume, from, target).await?,
@@ -298,7 +282,7 @@ async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume
         synced_ms: daemon.now_ms(),
         lineage: lineage(target),
     };
-    Ok((volume, Report { volume: name.clone(), point: Some(point), downloaded_bytes }))
+    Ok((volume, StandbyReport { volume: name.clone(), point: Some(point), downloaded_bytes }))
 }
 
 /// Writes `target` over `from`. Returns the snapshot of the result, and the bytes that were downloaded.
@@ -346,7 +330,7 @@ async fn update_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<V
     }
     let mut commit = Commit::new();
     let mut outdated = Vec::new();
-    for Report { volume, point, .. } in &reports {
+    for StandbyReport { volume, point, .. } in &reports {
         let advance = |standby: &mut Standby| {
             let old = std::mem::replace(&mut standby.point, point.clone()).map(|old| old.backup);
             outdated.extend(old.filter(|old| follow::current(standby) != Some(old)).map(|old| (volume, old)));
@@ -358,9 +342,9 @@ async fn update_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<V
     add_reports(job, reports.clone());
     job.commit(commit).await?;
     for (volume, backup) in outdated {
-        repo.unpin(&backup, &(pin_prefix(&repo.cluster) + volume)).await?;
+        repo.unpin(&backup, &(standby_pin_prefix(&repo.cluster) + volume)).await?;
     }
-    for Report { volume, point, .. } in &reports {
+    for StandbyReport { volume, point, .. } in &reports {
         // A snapshot with clones stays until a later update, and a newer one belongs to a successor of this task.
         let is_point = |snapshot: &v1::Snapshot| {
             point.as_ref().is_some_and(|point| point.snapshot == volumes::names(snapshot).1)
@@ -394,7 +378,7 @@ impl Failures {
             .iter()
             .flat_map(|(names, error)| names.iter().map(|name| (name.clone(), error.to_string())));
         let causes: BTreeMap<String, String> = causes.take(LINES_MAX).collect();
-        job.note("failures", &causes);
+        job.note(|saved| saved.standby_failures = Some(StandbyFailures { causes: causes.clone() }));
         let Some((_, error)) = self.0.into_iter().min_by_key(|(_, error)| !error.is_temporary()) else {
             return Ok(());
         };
@@ -452,7 +436,7 @@ pub async fn sync(job: &Job, repository: &str, names: &[String]) -> Result<Outco
                 Some(target) => targets.push(target),
                 None => add_reports(
                     job,
-                    vec![Report { volume: standby.name.clone(), point: None, downloaded_bytes: 0 }],
+                    vec![StandbyReport { volume: standby.name.clone(), point: None, downloaded_bytes: 0 }],
                 ),
             }
         }
@@ -569,7 +553,7 @@ async fn undo_update(job: &Job, standby: &Standby, volume: &HeldVolume) -> Resul
     let snapshots = volumes::snapshots(daemon, &volume.name).await?;
     let goal = match &standby.point {
         Some(point) => snapshots.iter().find(|snapshot| volumes::names(snapshot).1 == point.snapshot),
-        None if is_current && update.from == Start::Zeroes => return held::discard(job, volume).await,
+        None if is_current && update.from.is_zeroes => return held::discard(job, volume).await,
         // Before the first recovery point, the newest snapshot has the contents that the volume was added with.
         None => snapshots.last(),
     };
@@ -618,7 +602,7 @@ async fn release(job: &Job, standby: &Stored<Standby>, is_promotion: bool) -> Re
     };
     add_reports(
         job,
-        vec![Report { volume: name.clone(), point: standby.value.point.clone(), downloaded_bytes: 0 }],
+        vec![StandbyReport { volume: name.clone(), point: standby.value.point.clone(), downloaded_bytes: 0 }],
     );
     job.commit(forget(daemon, commit, &standby.value.repository, &[name]).await?).await
 }
@@ -651,7 +635,7 @@ pub async fn remove(job: &Job, names: &[String]) -> Result<Outcome> {
 /// Records the failure of an update or a promotion, and forgets the standbys that could not take their volume.
 pub async fn clean_up(job: &Job, names: &[String], failure: Option<&Failure>) -> Result<()> {
     let daemon = &*job.daemon;
-    let causes: Option<BTreeMap<String, String>> = job.recall("failures");
+    let causes = job.checkpoint().standby_failures.map(|failures| failures.causes);
     for Stored { name, value, .. } in load_all(daemon, names).await? {
         if value.volume_id == 0 {
             volumes::erase_created(job, &name).await?;

@@ -4,7 +4,7 @@ use crate::commands::job;
 use crate::prelude::*;
 pub use admin::values::name;
 use repository::Repository;
-use schema::backups::RepositoryConfig;
+use schema::rows::RepositoryConfig;
 
 const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";
 

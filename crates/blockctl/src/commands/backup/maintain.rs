@@ -2,9 +2,9 @@
 
 use super::access::{Choice, Source};
 use super::{Keep, Limit, with_progress};
-use crate::commands::job::Waiting;
+use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
-use repository::cluster::Verification;
+use schema::rows::Verification;
 
 /// Check that backups are complete and undamaged.
 ///
@@ -52,13 +52,16 @@ impl Verify {
             bwlimit,
             request_id: request_id(),
         };
-        let output = Waiting { no_wait: self.no_wait }.run(&change, "", request, Rpc::verify_backups).await?;
-        if self.no_wait || context.dry_run {
-            return Ok(output);
+        if self.no_wait {
+            return Waiting { no_wait: true }.run(&change, "", request, Rpc::verify_backups).await;
         }
-        let unreadable =
-            |_| Failure::usage("cannot read the result", "use blockctl of the cluster's release");
-        Ok(report(&serde_json::from_value(output.json.into()).map_err(unreadable)?))
+        let Some(accepted) = change.send(request, Rpc::verify_backups).await? else {
+            return Ok(change.preview());
+        };
+        let unreadable = || Failure::usage("cannot read the result", "use blockctl of the cluster's release");
+        let [id] = accepted.jobs[..] else { return Err(unreadable()) };
+        let ended = job::succeed(change.control(), id).await?;
+        Ok(report(&ended.result::<Verification>().ok_or_else(unreadable)?))
     }
 }
 
@@ -75,7 +78,7 @@ fn report(found: &Verification) -> Output {
         format_size(found.read_bytes),
         if found.damaged_count == 0 { "none".into() } else { found.damaged_count.to_string() },
     ));
-    Output::new("backup.verify/1", json!(found), lines.join("\n")).fail_unless(found.is_ok())
+    Output::new("backup.verify/1", json::of(found), lines.join("\n")).fail_unless(found.is_ok())
 }
 
 /// Free the space that no backup uses, and optionally expire a volume's backups first.

@@ -151,10 +151,10 @@ impl Create {
             thaw: self.thaw,
             drill_command: self.drill_command,
             repository: self.choice.repository,
-            schedule: schedule.into(),
+            schedule: schedule.text().into(),
             keep: Some(keep.into()),
             hook_timeout_ms: Some(values::millis(self.hook_timeout)),
-            drill_schedule: self.drill_schedule.map(String::from),
+            drill_schedule: self.drill_schedule.map(|schedule| schedule.text().into()),
             drill_timeout_ms: Some(values::millis(self.drill_timeout)),
             bwlimit: self.limit.bwlimit,
         };

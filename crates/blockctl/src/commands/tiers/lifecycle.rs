@@ -4,7 +4,7 @@ use crate::commands::backup::access;
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
 use admin::values::{parse_age, parse_selector};
-use schema::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier};
+use schema::tiers::{Action, LIFECYCLE_EVENTS, Tier};
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -106,23 +106,24 @@ pub struct Set {
 
 impl Set {
     async fn run(self, context: &Context) -> Result<Output> {
-        let rule = Rule {
+        let effect = self.to.map_or(Action::Delete, Action::Move);
+        let rule = v1::LifecycleRule {
+            name: self.name.clone(),
             enabled: !self.disabled,
             snapshots: self.snapshots,
             pattern: self.pattern,
             selector: self.selector,
-            from: self.from,
+            from: self.from.map(Tier::to_api).unwrap_or_default().into(),
             min_age_ms: self.age.map(values::millis),
             min_bytes: self.size,
             max_accesses_per_day: self.accesses_per_day,
-            action: self.to.map_or(Action::Delete, Action::Move),
-            changed_ms: 0,
+            action: effect.to_api().into(),
         };
         let name = &self.name;
         let description = rule.describe();
         let action = format!("set rule {name}: {description}");
-        let change = context.risky_change(&action, name, rule.enabled && rule.action == Action::Delete)?;
-        let request = v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: request_id() };
+        let change = context.risky_change(&action, name, rule.enabled && effect == Action::Delete)?;
+        let request = v1::SetLifecycleRuleRequest { rule: Some(rule), request_id: request_id() };
         job::run(&change, "lifecycle.rule.set/1", request, Rpc::set_lifecycle_rule).await
     }
 }
@@ -140,9 +141,8 @@ async fn list_rules(control: &Control) -> Result<Output> {
     let row = |rule: &v1::LifecycleRule| {
         let enabled = if rule.enabled { "yes" } else { "no" };
         let objects = if rule.snapshots { "snapshots" } else { "volumes" };
-        let (conditions, action) = Rule::from_api(rule)
-            .map(|rule| (list(&rule.conditions()), rule.action.to_string()))
-            .unwrap_or_default();
+        let (conditions, action) =
+            rule.effect().map(|action| (list(&rule.conditions()), action.to_string())).unwrap_or_default();
         [rule.name.clone(), enabled.into(), objects.into(), conditions, action]
     };
     let text = table(&["RULE", "ENABLED", "SELECTS", "CONDITIONS", "ACTION"], listed.rules.iter().map(row));

@@ -5,7 +5,7 @@ use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::prelude::*;
 use crate::values::{self, SnapshotName};
-use client::records::{Commit, holder_request_id};
+use client::backup_rows::{Commit, holder_request_id};
 
 /// The class, properties and labels of a new volume.
 #[derive(clap::Args, Debug, Default)]

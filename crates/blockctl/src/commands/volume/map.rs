@@ -192,7 +192,7 @@ fn convert(error: Error, verb: &str, name: &str) -> Failure {
         }
         Error::NotMapped => new(ErrorCode::NOT_MAPPED).fix("blockctl volume attach --device --list"),
         Error::NotCreated(Problem::Refused { code, exit_code, message, cause, fix }) => {
-            ErrorDetail { code: code.number(), exit_code, message, cause, fix, leader: None }.into()
+            ErrorDetail { code, exit_code, message, cause, fix, leader: None }.into()
         }
         Error::NotCreated(Problem::Other(_)) => new(ErrorCode::DEVICE_NOT_CREATED)
             .fix("run the command as root, with a --method that this kernel has"),

@@ -6,11 +6,10 @@
 //!
 //! A fork always has a higher ID than its parent, so parent links cannot form a cycle.
 
-use crate::core::branches::rows::Branch;
 use crate::core::hooks::Fact;
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::Branch;
 use proto::{BranchId, Generation, Level, VolumeId};
 
 impl MetaState {
@@ -72,18 +71,13 @@ impl MetaState {
         self.drop_branch_lists(branch);
         self.forget_staleness(branch);
         self.discard_found(branch);
-        if self.frozen.remove(&branch).is_some() {
-            self.mark_dirty(Key::Frozen(branch));
-        }
-        if self.damage.remove(&branch).is_some() {
-            self.mark_dirty(Key::Damage(branch));
-        }
+        self.frozen.remove(&branch);
+        self.damage.remove(&branch);
         self.branches.remove(&branch);
         self.announce(Fact::BranchRemoved(branch));
         self.index.unhealthy.remove(&branch);
         self.index.unclosed.remove(&branch);
         self.index.branches.remove(&(volume, branch));
-        self.mark_dirty(Key::Branch(branch));
         link.map(|level| self.release(level, branch))
     }
 

@@ -8,85 +8,89 @@
 //! it, until further commands have *swept* them into the queue. The same commands remove the stored rows of its
 //! snapshots.
 
-use crate::core::branches::chunks::{Chunks, Cursor};
-use crate::core::branches::rows::GarbageKey;
+use crate::core::branches::chunks::Cursor;
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
-use crate::core::tables::{Key, page_of};
+use crate::core::tables::page_of;
 use crate::state::MetaState;
+use crate::stored::{GarbagePage, ReplicaId, ReplicasDeleted, Sweep, Unswept};
 use proto::control::StoredReplica;
-use proto::{BranchId, ChunkIndex, DriveId, Generation, LogIndex, ReplicaLocation};
-use std::collections::{BTreeMap, BTreeSet};
+use proto::{BranchId, ChunkIndex, DriveId, Generation, Incarnation, LogIndex, ReplicaLocation};
+use std::collections::BTreeSet;
 
 /// The most pages that one command sweeps: 1,024 chunks.
 const SWEEP_PAGES: usize = 16;
 /// The most rows of snapshots and rewind points that one sweep removes.
 const SWEEP_SNAPSHOTS: usize = 256;
 
-/// The part of an erased branch that has not been swept.
-#[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Unswept {
-    pub chunks: Chunks,
-    /// The number of replicas that these chunks have on each drive.
-    pub replicas: BTreeMap<DriveId, u32>,
-    /// The number of sweeps so far.
-    pub step: u32,
+impl GarbagePage {
+    /// Returns the replicas in order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ChunkIndex, Incarnation)> {
+        self.replicas.iter().map(|replica| (replica.chunk, replica.incarnation))
+    }
+}
+
+impl From<&StoredReplica> for ReplicaId {
+    fn from(replica: &StoredReplica) -> ReplicaId {
+        ReplicaId { chunk: replica.chunk, incarnation: replica.incarnation }
+    }
 }
 
 impl MetaState {
     /// Removes the chunks of a branch that is being erased, and begins to queue their replicas for deletion.
     pub(crate) fn discard_chunks(&mut self, branch: BranchId) {
-        let replicas = self.drives_of(branch).into_iter().collect();
+        let replicas = self.drives_of(branch).into_iter().map(|(drive, count)| (drive.0, count)).collect();
         let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
         self.index.remove_chunks(branch);
         // One command may erase many branches, but sweeps at most one large one.
         let may_begin = self.unswept.is_empty();
-        self.unswept.insert(branch, Unswept { chunks, replicas, step: 0 });
-        self.mark_dirty(Key::Unswept(branch));
+        self.unswept.insert(branch, Unswept { copies: chunks.copies().into(), replicas, step: 0 });
+        self.unswept_chunks.insert(branch, chunks);
         if may_begin {
-            self.apply_sweep(branch);
+            self.sweep(branch);
         }
     }
 
-    /// Returns an erased branch that needs an [`Op::Sweep`](crate::Op::Sweep), and the `step` for that command.
+    /// Returns an erased branch that needs a [`Sweep`], and the `step` for that command.
     pub fn next_unswept(&self) -> Option<(BranchId, u32)> {
         self.unswept.first_key_value().map(|(branch, rest)| (*branch, rest.step))
     }
 
     /// Queues the replicas of an erased branch's last pages for deletion, and removes some of its snapshot rows.
     /// Returns false if nothing was left.
-    pub(crate) fn apply_sweep(&mut self, branch: BranchId) -> bool {
+    pub(crate) fn sweep(&mut self, branch: BranchId) -> bool {
         let Some(mut rest) = self.unswept.remove(&branch) else { return false };
+        let mut chunks = self.unswept_chunks.remove(&branch).expect("an unswept branch has its chunks");
         rest.step += 1;
         for _ in 0..SWEEP_PAGES {
-            let Some(page) = rest.chunks.pop_page() else { break };
-            self.mark_dirty(Key::Chunks(branch, rest.chunks.pages()));
+            let Some(page) = chunks.pop_page() else { break };
+            self.changed_pages.insert((branch, chunks.pages()));
             for (chunk, config) in page {
                 for member in &config.members {
                     self.discard(branch, chunk, member.location);
-                    rest.replicas.entry(member.location.drive).and_modify(|count| *count -= 1);
+                    rest.replicas.entry(member.location.drive.0).and_modify(|count| *count -= 1);
                 }
             }
         }
         for drive in rest.replicas.keys() {
-            self.record_change(Change::Garbage(*drive));
+            self.record_change(Change::Garbage(DriveId(*drive)));
         }
         let views = (branch, Generation(0))..=(branch, Generation(u32::MAX));
         let rows = self.unswept_snapshots.range(views.clone()).take(SWEEP_SNAPSHOTS);
         for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
             self.unswept_snapshots.remove(&key);
-            self.mark_dirty(Key::Snapshot(branch, key.1));
         }
-        if rest.chunks.pages() > 0 || self.unswept_snapshots.range(views).next().is_some() {
+        if chunks.pages() > 0 || self.unswept_snapshots.range(views).next().is_some() {
             self.unswept.insert(branch, rest);
+            self.unswept_chunks.insert(branch, chunks);
         }
-        self.mark_dirty(Key::Unswept(branch));
         true
     }
 
     /// Returns whether the replica is queued for deletion, or belongs to a branch that is being swept.
     pub fn is_discarded(&self, drive: DriveId, replica: &StoredReplica) -> bool {
         let page = self.garbage.get(&(drive, replica.branch, page_of(replica.chunk)));
-        page.is_some_and(|page| page.contains(&(replica.chunk, replica.incarnation)))
+        page.is_some_and(|page| page.replicas.contains(&ReplicaId::from(replica)))
             || self.unswept.contains_key(&replica.branch)
     }
 
@@ -96,20 +100,19 @@ impl MetaState {
             return;
         }
         let key = (location.drive, branch, page_of(chunk));
-        self.garbage.entry(key).or_default().insert((chunk, location.incarnation));
-        self.mark_dirty(Key::Garbage(key.0, key.1, key.2));
+        self.garbage
+            .entry(key)
+            .or_default()
+            .replicas
+            .insert(ReplicaId { chunk, incarnation: location.incarnation });
     }
 
-    /// Returns up to `most` replicas that the drive has to erase.
+    /// Returns up to `max` replicas that the drive has to erase.
     pub fn garbage(&self, drive: DriveId, max: usize) -> Vec<StoredReplica> {
         self.garbage
             .range((drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX))
             .flat_map(|(key, page)| {
-                page.iter().map(|(chunk, incarnation)| StoredReplica {
-                    branch: key.1,
-                    chunk: *chunk,
-                    incarnation: *incarnation,
-                })
+                page.iter().map(|(chunk, incarnation)| StoredReplica { branch: key.1, chunk, incarnation })
             })
             .take(max)
             .collect()
@@ -125,27 +128,6 @@ impl MetaState {
             from = (DriveId(next), BranchId(0), 0);
         }
         drives
-    }
-
-    /// Handles a node's report that it erased these replicas. Returns whether any of them was queued.
-    pub(crate) fn apply_deleted(&mut self, drive: DriveId, replicas: &[StoredReplica]) -> bool {
-        let mut changed = false;
-        for r in replicas {
-            let key = (drive, r.branch, page_of(r.chunk));
-            let Some(page) = self.garbage.get_mut(&key) else { continue };
-            if !page.remove(&(r.chunk, r.incarnation)) {
-                continue;
-            }
-            if page.is_empty() {
-                self.garbage.remove(&key);
-            }
-            changed = true;
-            self.mark_dirty(Key::Garbage(key.0, key.1, key.2));
-        }
-        if changed {
-            self.record_change(Change::Garbage(drive));
-        }
-        changed
     }
 
     /// Returns whether this metadata placed the replica and no configuration contains it any more.
@@ -170,23 +152,63 @@ impl MetaState {
     /// Returns the number of replicas that the drive has to erase.
     pub fn garbage_count(&self, drive: DriveId) -> u64 {
         let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
-        let queued = self.garbage.range(range).map(|(_, page)| page.len() as u64);
-        let unswept = self.unswept.values().filter_map(|rest| rest.replicas.get(&drive));
+        let queued = self.garbage.range(range).map(|(_, page)| page.replicas.len() as u64);
+        let unswept = self.unswept.values().filter_map(|rest| rest.replicas.get(&drive.0));
         queued.chain(unswept.map(|count| u64::from(*count))).sum()
     }
 
     /// Drops the deletion queue of a removed drive.
     pub(crate) fn forget_garbage(&mut self, drive: DriveId) {
         let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
-        let keys: Vec<GarbageKey> = self.garbage.range(range).map(|(k, _)| *k).collect();
+        let keys: Vec<_> = self.garbage.range(range).map(|(k, _)| *k).collect();
         for key in keys {
             self.garbage.remove(&key);
-            self.mark_dirty(Key::Garbage(key.0, key.1, key.2));
         }
     }
 
     /// Returns the index of the last applied log entry.
     pub fn applied(&self) -> LogIndex {
         self.header.applied
+    }
+}
+
+impl Apply for Sweep {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        state.next_unswept() == Some((self.branch, self.step)) && state.sweep(self.branch)
+    }
+}
+
+impl Apply for ReplicasDeleted {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Handles a node's report that it erased these replicas. Returns whether any of them was queued.
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        let ReplicasDeleted { drive, ref replicas } = *self;
+        let mut changed = false;
+        for r in replicas {
+            let key = (drive, r.branch, page_of(r.chunk));
+            let Some(page) = state.garbage.get_mut(&key) else { continue };
+            if !page.replicas.remove(&ReplicaId::from(r)) {
+                continue;
+            }
+            if page.replicas.is_empty() {
+                state.garbage.remove(&key);
+            }
+            changed = true;
+        }
+        if changed {
+            state.record_change(Change::Garbage(drive));
+        }
+        changed
     }
 }

@@ -8,8 +8,25 @@ pub mod layouts;
 mod retention;
 pub mod rows;
 pub(crate) mod seal;
-mod snapshots;
+pub(crate) mod snapshots;
 pub mod survey;
 #[cfg(test)]
 mod tests;
 pub mod verbs;
+
+use crate::registry::Registry;
+use crate::stored::{
+    AbortedSealFlushed, Consolidate, ReplicasDeleted, RetentionListsAcked, SealAbort, Sealed, SnapshotCreate,
+    Sweep,
+};
+
+pub(super) fn register(registry: &mut Registry<()>) {
+    registry.command::<Consolidate>();
+    registry.command::<Sweep>();
+    registry.command::<ReplicasDeleted>();
+    registry.command::<RetentionListsAcked>();
+    registry.command::<SnapshotCreate>();
+    registry.command::<Sealed>();
+    registry.command::<SealAbort>();
+    registry.command::<AbortedSealFlushed>();
+}

@@ -9,10 +9,10 @@
 //!
 //! A list also names the drive's incomplete replicas; `docs/decisions/0010-retention-lists.md` explains why.
 
-use crate::core::branches::rows::Seal;
-use crate::core::tables::Key;
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{RetentionListsAcked, Seal};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::work::Unit;
 use proto::{
@@ -27,7 +27,8 @@ const LAST: Generation = Generation(u32::MAX);
 impl MetaState {
     /// Returns the version of the current state, which orders retention lists and views.
     pub fn list_index(&self) -> CommitIndex {
-        CommitIndex::new(self.header.lineage, self.header.applied)
+        let lineage = u8::try_from(self.header.lineage).unwrap_or(u8::MAX);
+        CommitIndex::new(lineage, self.header.applied)
     }
 
     /// Returns the retained generations below the head: snapshots, including those being sealed, and fork
@@ -99,7 +100,7 @@ impl MetaState {
         // A discarded replica may still be on the drive. It must not look complete to a reader with outdated
         // locations.
         let pages = self.garbage.range((drive, branch, 0)..=(drive, branch, u32::MAX));
-        let discarded = pages.flat_map(|(_, page)| page.iter().copied());
+        let discarded = pages.flat_map(|(_, page)| page.iter());
         // The same holds for replicas that were found after a restore and belong to no configuration.
         let left = self.found.get(&(branch, drive)).into_iter().flat_map(|f| &f.replicas);
         let discarded = discarded.chain(left.map(|r| (r.chunk, r.incarnation)));
@@ -166,7 +167,6 @@ impl MetaState {
         }
         let index = self.list_index();
         self.pending_lists.insert((drive, branch), index);
-        self.mark_dirty(Key::PendingList(drive, branch));
         self.record_change(Change::RetentionList(drive, branch));
     }
 
@@ -179,9 +179,7 @@ impl MetaState {
         let any = self.has_views(branch) || self.may_have_copied_deleted_views(branch);
         for drive in drives {
             if !self.index.uses.get(drive).is_some_and(|u| u.contains_key(&branch)) {
-                if self.pending_lists.remove(&(*drive, branch)).is_some() {
-                    self.mark_dirty(Key::PendingList(*drive, branch));
-                }
+                self.pending_lists.remove(&(*drive, branch));
             } else if any {
                 self.queue_retention_list(*drive, branch);
             }
@@ -201,16 +199,6 @@ impl MetaState {
         let sealed = (branch, Generation(0))..(branch, row.unsealed);
         self.snapshots.range(sealed.clone()).next().is_some()
             || self.index.forks.range(sealed).next().is_some()
-    }
-
-    /// Handles the drives' acknowledgements of lists. Returns whether any cleared a pending entry.
-    pub(crate) fn apply_lists_acked(&mut self, lists: &[(DriveId, BranchId, CommitIndex)]) -> bool {
-        let current =
-            lists.iter().filter(|(drive, branch, index)| self.acks_pending_list(*drive, *branch, *index));
-        let keys = Vec::from_iter(current.map(|(drive, branch, _)| (*drive, *branch)));
-        let has_cleared = !keys.is_empty();
-        self.drop_pending_lists(keys);
-        has_cleared
     }
 
     /// Returns whether a list is pending and `index` is recent enough to acknowledge it.
@@ -235,7 +223,24 @@ impl MetaState {
     fn drop_pending_lists(&mut self, keys: Vec<(DriveId, BranchId)>) {
         for (drive, branch) in keys {
             self.pending_lists.remove(&(drive, branch));
-            self.mark_dirty(Key::PendingList(drive, branch));
         }
+    }
+}
+
+impl Apply for RetentionListsAcked {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Handles the drives' acknowledgements of lists. Returns whether any cleared a pending entry.
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        let current =
+            self.lists.iter().filter(|list| state.acks_pending_list(list.drive, list.branch, list.index));
+        let keys = Vec::from_iter(current.map(|list| (list.drive, list.branch)));
+        let has_cleared = !keys.is_empty();
+        state.drop_pending_lists(keys);
+        has_cleared
     }
 }

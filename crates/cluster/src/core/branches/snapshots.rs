@@ -2,11 +2,10 @@
 //!
 //! `seal/` creates these rows. The features decide when they go.
 
-use crate::core::branches::rows::{RewindPoint, Snapshot, SnapshotState};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
-use crate::core::tables::Key;
 use crate::state::MetaState;
+use crate::stored::{RewindPoint, Snapshot, SnapshotState};
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::work::{Unit, ViewMap};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
@@ -44,13 +43,13 @@ impl MetaState {
     /// Returns the snapshot if it is visible, sealed, and still has the expected name.
     pub(crate) fn sealed_snapshot(&self, key: SnapshotKey, name: &str) -> Result<&Snapshot, AdminRefusal> {
         let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.to_owned() };
-        let live = |s: &&Snapshot| !s.hidden && self.volumes.contains_key(&s.volume);
+        let live = |s: &&Snapshot| !s.is_hidden() && self.volumes.contains_key(&s.volume);
         let row = self.snapshots.get(&key).filter(live).ok_or_else(not_found)?;
         let full_name = self.snapshot_name(key.0, key.1);
         if row.name != name {
             return Err(AdminRefusal::SnapshotChanged { name: full_name });
         }
-        if row.state == SnapshotState::Sealing {
+        if row.state() == SnapshotState::Sealing {
             return Err(AdminRefusal::NotSealed { name: full_name });
         }
         Ok(row)
@@ -65,7 +64,7 @@ impl MetaState {
         generations.filter_map(move |generation| {
             Unit::View.count(1);
             let view = (branch, *generation);
-            let row = self.snapshots.get(&view).filter(|row| row.state == SnapshotState::Sealed)?;
+            let row = self.snapshots.get(&view).filter(|row| row.state() == SnapshotState::Sealed)?;
             Some((view, row.rewind?))
         })
     }
@@ -134,7 +133,7 @@ impl MetaState {
         if self.is_frozen(self.volumes[&id].branch) {
             return MetaResponse::Refused(MetaRefusal::Frozen);
         }
-        let readable = |s: &Snapshot| s.state == SnapshotState::Sealed && !s.hidden;
+        let readable = |s: &Snapshot| s.state() == SnapshotState::Sealed && !s.is_hidden();
         let found = self.snapshot_named(id, snapshot).filter(|(_, s)| readable(s));
         let Some(((branch, generation), s)) = found else {
             return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
@@ -148,7 +147,7 @@ impl MetaState {
                 .chain(self.levels_below(branch))
                 .collect(),
             keys: self.keys_to_read(branch),
-            id: s.id,
+            id: s.id.0,
         }))
     }
 
@@ -160,7 +159,6 @@ impl MetaState {
     pub(crate) fn remove_snapshot(&mut self, branch: BranchId, generation: Generation) {
         if let Some(s) = self.snapshots.remove(&(branch, generation)) {
             self.index.remove_snapshot((branch, generation), &s);
-            self.mark_dirty(Key::Snapshot(branch, generation));
         }
     }
 }
@@ -173,4 +171,12 @@ impl Core {
         first.is_some_and(|first| self.is_in_flight(ProposalKey::HistoryRecord(first)))
             || row.sealing.is_some_and(|seal| state.is_rewind_point((branch, seal.generation)))
     }
+}
+
+/// Refuses a protection that has already ended. 0 stands for no protection.
+pub(crate) fn check_protection(at: u64, until_ms: u64) -> Result<(), AdminRefusal> {
+    if (1..=at).contains(&until_ms) {
+        return Err(AdminRefusal::ProtectionInPast { until_ms, now_ms: at });
+    }
+    Ok(())
 }

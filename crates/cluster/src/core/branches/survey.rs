@@ -3,8 +3,8 @@
 //! A survey decodes no chunk, because it uses the index of layouts.
 
 use crate::core::branches::layouts::count_replicas;
-use crate::core::branches::rows::Branch;
 use crate::state::MetaState;
+use crate::stored::Branch;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Member, MemberState};
 use std::collections::BTreeMap;
 
@@ -42,13 +42,13 @@ pub struct Survey {
 
 impl Survey {
     fn new(row: &Branch) -> Survey {
-        Survey { min_usable: row.class.copies, ..Survey::default() }
+        Survey { min_usable: row.class.copies(), ..Survey::default() }
     }
 
     /// Counts `chunks` chunks that have `good` usable replicas each.
     fn count(&mut self, row: &Branch, good: u8, chunks: u32) {
-        let copies = row.class.copies;
-        let min = row.min_in_force;
+        let copies = row.class.copies();
+        let min = row.min_in_force();
         // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
         // least one.
         let need = min.min(copies.saturating_sub(1)).max(1);
@@ -69,13 +69,13 @@ impl MetaState {
             return Survey::default();
         };
         let mut survey = Survey::new(row);
-        if row.class.copies == 1 {
+        if row.class.copies() == 1 {
             survey.fragile = chunks.count();
         }
         for (layout, count) in self.index.layouts.of(branch) {
             let config = layout.example();
             if config.number.0 > 0 {
-                self.note_faults(&mut survey, &config, row.class.copies, count);
+                self.note_faults(&mut survey, &config, row.class.copies(), count);
                 survey.count(row, self.usable_copies(&config), count);
             }
         }

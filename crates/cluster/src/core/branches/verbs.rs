@@ -4,13 +4,12 @@
 
 use crate::core::branches::chunks::{Chunks, PAGE_CHUNKS};
 use crate::core::branches::layouts::LayoutRuns;
-use crate::core::branches::rows::{Branch, Class, Phase, Session, Trashed, Volume};
-use crate::core::commands::command::Plan;
-use crate::core::membership::rows::Drive;
+use crate::core::hooks::Fact;
+use crate::core::placement::plan::Plan;
 use crate::core::tables::changelog::Change;
-use crate::core::tables::{Key, index, page_of};
-use crate::features::publications;
+use crate::core::tables::{index, page_of};
 use crate::state::MetaState;
+use crate::stored::{Branch, Class, Drive, Phase, Session, Trashed, Volume};
 use arrayvec::ArrayVec;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::{COPIES_DEFAULT, MEMBERS_MAX};
@@ -116,13 +115,12 @@ impl MetaState {
         let new = Branch::new(volume, geometry, class, self.first_epoch());
         let row = Branch { parent, parent_linked: parent.is_some(), ..new };
         self.branches.insert(branch, row);
-        self.chunks.insert(branch, Chunks::new(class.copies));
+        self.chunks.insert(branch, Chunks::new(class.copies()));
         self.append_chunks(at, branch, plan);
         self.index.branches.insert((volume, branch));
         if let Some(level) = parent {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
         }
-        self.mark_dirty(Key::Branch(branch));
         branch
     }
 
@@ -158,7 +156,7 @@ impl MetaState {
         self.index.add_chunks(branch, layouts);
         let chunks = self.chunks.get_mut(&branch).expect("the caller created the branch");
         for page in chunks.append_runs(runs) {
-            self.mark_dirty(Key::Chunks(branch, page));
+            self.changed_pages.insert((branch, page));
         }
         self.update_branch_health(at, branch);
     }
@@ -217,7 +215,7 @@ impl MetaState {
         self.index.layouts.add(branch, LayoutRuns::of(changes.values(), copies));
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         for page in chunks.set(changes) {
-            self.mark_dirty(Key::Chunks(branch, page));
+            self.changed_pages.insert((branch, page));
         }
         self.queue_lists_for_changed(branch, &moved);
         self.update_branch_health(at, branch);
@@ -235,7 +233,6 @@ impl MetaState {
         }
         if row.unhealthy_since.is_some() != unhealthy {
             row.unhealthy_since = unhealthy.then_some(at);
-            self.mark_dirty(Key::Branch(branch));
         }
         self.record_change(Change::Branch(branch));
     }
@@ -249,7 +246,7 @@ impl MetaState {
         cause: ChangeCause,
     ) {
         let name = self.branch_name(branch);
-        self.log_event(at, EventKind::Stale { branch, name, drive, chunks, cause });
+        self.log_event(at, EventKind::Stale { name, drive, chunks, cause });
     }
 
     // Sessions.
@@ -291,7 +288,6 @@ impl MetaState {
         if let Some(new) = session {
             index::put(&mut self.index.sessions, new.node, branch);
         }
-        self.mark_dirty(Key::Branch(branch));
         self.record_change(Change::Branch(branch));
     }
 
@@ -309,7 +305,6 @@ impl MetaState {
             index::put(&mut self.index.assigned, new, branch);
             self.record_change(Change::Assigned(new));
         }
-        self.mark_dirty(Key::Branch(branch));
         self.record_change(Change::Branch(branch));
     }
 
@@ -325,23 +320,17 @@ impl MetaState {
     }
 
     pub(crate) fn set_loss_accepted(&mut self, branch: BranchId, accepted: bool) {
-        if let Some(row) = self.branches.get_mut(&branch)
-            && std::mem::replace(&mut row.loss_accepted, accepted) != accepted
-        {
-            self.mark_dirty(Key::Branch(branch));
+        if let Some(row) = self.branches.get_mut(&branch) {
+            row.loss_accepted = accepted;
         }
     }
 
     /// Prevents earlier guests from resuming. A guest that lost its session unknowingly, for example because
     /// its node was presumed dead, must not continue as if the contents were unchanged.
     pub(crate) fn invalidate_earlier_guests(&mut self, branch: BranchId) {
-        publications::end_claim(self, branch);
+        self.announce(Fact::GuestsInvalidated(branch));
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
-        let before = row.guests;
         row.note_guest(NO_NODE, row.epoch);
-        if row.guests != before {
-            self.mark_dirty(Key::Branch(branch));
-        }
     }
 
     // Copies.
@@ -349,10 +338,10 @@ impl MetaState {
     /// Returns the branch's new number of copies if that is automatic and can be raised now.
     pub fn raised_copies(&self, branch: BranchId) -> Option<u8> {
         let row = self.branches.get(&branch)?;
-        let may_change = row.class.awaits_nodes() && row.phase == Phase::Ready && !self.is_frozen(branch);
+        let may_change = row.class.awaits_nodes() && row.phase() == Phase::Ready && !self.is_frozen(branch);
         may_change
             .then(|| self.automatic_copies_in(&self.placement(row.volume)))
-            .filter(|copies| *copies > row.class.copies)
+            .filter(|copies| *copies > row.class.copies())
     }
 
     /// Returns the most automatic copies that any placement can have.
@@ -379,7 +368,7 @@ impl MetaState {
         row.min_in_force = row.min_in_force.min(class.min_in_sync);
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         self.index.layouts.remove_branch(branch);
-        chunks.set_copies(class.copies);
+        chunks.set_copies(class.copies());
         self.index.layouts.add(branch, chunks.layouts());
         self.settings_changed(branch);
     }
@@ -390,7 +379,7 @@ impl MetaState {
         let minimum = row.class.min_in_sync;
         let meets = |config: Configuration| {
             let nodes: BTreeSet<NodeId> = config.in_sync().map(|member| member.location.node).collect();
-            config.number.0 > 0 && nodes.len() >= usize::from(minimum)
+            config.number.0 > 0 && nodes.len() >= minimum as usize
         };
         if row.min_in_force < minimum
             && self.index.layouts.of(branch).all(|(layout, _)| meets(layout.example()))
@@ -402,7 +391,6 @@ impl MetaState {
 
     fn settings_changed(&mut self, branch: BranchId) {
         self.branches.get_mut(&branch).expect("the caller looked it up").settings_revision += 1;
-        self.mark_dirty(Key::Branch(branch));
         // The session receives the settings with the response to any lookup.
         self.record_change(Change::Chunks(branch, vec![ChunkIndex(0)]));
     }

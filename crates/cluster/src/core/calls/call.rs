@@ -2,7 +2,7 @@
 
 use crate::core::calls::ids::{Caller, Token};
 use crate::core::calls::scope::Scope;
-use crate::core::commands::command::Op;
+use crate::core::commands::op::Op;
 use crate::state::MetaState;
 use errors::Failure;
 use proto::compat::Build;
@@ -14,7 +14,7 @@ use schema::refusal::AdminRefusal;
 use schema::request::Request;
 use schema::roles::privileges::{CHANGE_MARKS, ERASE, FORCE, Privilege};
 use schema::roles::{Principal, Role};
-use schema::{marks, v1};
+use schema::{Any, marks, v1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -53,7 +53,7 @@ pub(crate) struct Call {
     pub token: Token,
     /// The ID under which the result of its command is cached. A dry run and a call that polls have none.
     pub id: Option<RequestId>,
-    /// The request ID in the caller's own space, or else a random one. It names a receipt or a measurement.
+    /// The request ID in the caller's own space, or else a random one. It names a measurement.
     pub stable_id: RequestId,
     /// If set, the handler must not reserve, freeze or push anything, nor request a session.
     pub is_dry_run: bool,
@@ -71,8 +71,8 @@ pub(crate) enum Reply<R> {
     Now(R),
     /// Proposes a command, whose result goes to the call's `finish` function.
     Propose(Op),
-    /// Proposes a command that depends on the versions of records. Only one is in flight at a time, and its result is
-    /// not cached. After a commit of records or a conflict, the handler runs again to find its receipt or to plan anew.
+    /// Like `Propose`, for a command that depends on the versions of rows. Only one is in flight at a time. After a
+    /// conflict, the handler runs again and makes a new plan.
     Plan(Op),
     /// Runs the handler again after each event, and at this time at the latest.
     Wait(Time),
@@ -84,10 +84,16 @@ pub(crate) enum Reply<R> {
     DryRunPassed,
 }
 
-impl<R: prost::Message> Reply<R> {
-    pub fn encode(self) -> Reply<Vec<u8>> {
+impl<R> Reply<R> {
+    pub fn propose(op: impl Into<Op>) -> Reply<R> {
+        Reply::Propose(op.into())
+    }
+}
+
+impl<R: prost::Name> Reply<R> {
+    pub fn encode(self) -> Reply<Any> {
         match self {
-            Reply::Now(message) => Reply::Now(message.encode_to_vec()),
+            Reply::Now(message) => Reply::Now(Any::of(&message)),
             Reply::Propose(op) => Reply::Propose(op),
             Reply::Plan(op) => Reply::Plan(op),
             Reply::Wait(until) => Reply::Wait(until),

@@ -6,9 +6,10 @@
 //! of a volume from a failed node.
 
 use crate::core::calls::ids::{Proposal, Token};
-use crate::core::commands::answer::{AdminResponse, Response};
+use crate::core::commands::answer::Response;
 use crate::core::commands::command::Command;
 use crate::state::MetaState;
+use crate::stored::SnapshotsStarted;
 use proto::{LogIndex, RequestId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -75,8 +76,10 @@ impl DryRuns {
         for (origin, command) in self.commands.iter().filter(|(o, _)| own.is_some_and(|own| own.run == o.run))
         {
             let response = copy.apply(LogIndex(copy.applied().0 + 1), command).response;
-            if let Response::Admin(Ok(AdminResponse::SnapshotsStarted { keys })) = &response {
-                copy.assume_sealed(command.at_ms, keys.iter().map(|(branch, _)| *branch));
+            if let Response::Admin(Ok(output)) = &response
+                && let Ok(SnapshotsStarted { views }) = output.get()
+            {
+                copy.assume_sealed(command.at_ms, views.iter().map(|view| view.branch));
             }
             if own == Some(origin) {
                 result = Some(response);

@@ -4,7 +4,9 @@
 
 use crate::core::calls::call::{Call, Result};
 use crate::core::commands::answer::AdminResponse;
+use crate::core::jobs::calls::job_view;
 use crate::registry::View;
+use crate::stored::JobStarted;
 use proto::JobId;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1;
@@ -15,8 +17,7 @@ pub(crate) fn done<R: Default>(_: &View, _: &Call, _: &AdminResponse) -> Result<
 }
 
 pub(crate) fn created(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::VolumeCreated>> {
-    let AdminResponse::VolumeCreated { volume } = output else { return Err(AdminRefusal::OutcomeUnknown) };
-    Ok(Some(v1::VolumeCreated { id: volume.0 }))
+    output.get().map(Some)
 }
 
 pub(crate) fn job(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Job>> {
@@ -31,18 +32,13 @@ pub(crate) fn drain(view: &View, call: &Call, output: &AdminResponse) -> Result<
 pub(crate) fn started_job(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Job>> {
     match output {
         AdminResponse::Done => Ok(None),
-        AdminResponse::JobStarted { job } => visible_job(view, call, *job).map(Some),
-        _ => Err(AdminRefusal::OutcomeUnknown),
+        _ => visible_job(view, call, output.get::<JobStarted>()?.job).map(Some),
     }
 }
 
 /// Returns a job as the caller may see it.
 pub(crate) fn visible_job(view: &View, call: &Call, id: JobId) -> Result<v1::Job> {
-    let job = view.core.job_view(view.state, id).filter(|_| call.sees_job(view.state, id));
-    let mut job =
-        job.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Job, name: id.to_string() })?;
-    if let Some(scope) = call.scope() {
-        scope.redact_job(view.state, &mut job);
-    }
-    Ok(job)
+    let row = view.state.jobs().get(&id).filter(|_| call.sees_job(view.state, id));
+    let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Job, name: id.to_string() })?;
+    Ok(job_view(view, row, call.scope().as_ref()))
 }

@@ -1,7 +1,6 @@
 //! Identifies requests, their callers, and the commands that are on their way through Raft.
 
-use crate::core::branches::rows::PolicyId;
-use proto::NodeId;
+use proto::{NodeId, ScheduleId};
 use schema::roles::Principal;
 
 /// Identifies a request that awaits a response. The I/O layer chooses the value.
@@ -53,7 +52,7 @@ pub(crate) enum ProposalKey {
     /// The move of an expired volume to the trash.
     Expire(proto::VolumeId),
     /// A run of a policy on this volume and the rest of its group.
-    PolicyRun(proto::VolumeId, PolicyId),
+    PolicyRun(proto::VolumeId, ScheduleId),
     /// The rewind points of this volume and the rest of its group.
     HistoryRecord(proto::VolumeId),
     /// The extension of the rewind points of idle volumes.

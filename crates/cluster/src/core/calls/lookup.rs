@@ -37,7 +37,7 @@ pub(crate) fn find_snapshot(
     name: &SnapshotName,
 ) -> Result<((BranchId, Generation), String), AdminRefusal> {
     let volume = find_volume(state, &name.volume)?;
-    let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.hidden);
+    let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.is_hidden());
     let full = || format!("{}@{}", name.volume, name.snapshot);
     let (key, row) =
         found.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;

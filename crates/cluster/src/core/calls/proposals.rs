@@ -1,9 +1,12 @@
 //! Proposes commands, and remembers who waits for their results.
 
+use crate::core::calls::call::invalid;
 use crate::core::calls::ids::{Proposal, ProposalKey, Token};
-use crate::core::commands::command::{Command, Op};
+use crate::core::commands::command::Command;
+use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::service::ServiceEffect;
+use crate::stored::{AuditAppend, Requester};
 use proto::compat::FeatureLevel;
 use proto::control::MetaResponse;
 use proto::{RequestId, Span};
@@ -18,30 +21,42 @@ impl Core {
         if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }
     }
 
-    /// Makes the command of a caller record itself in the audit log.
-    fn audited(&self, waiter: Waiter, op: Op) -> Op {
-        let (Waiter::Admin(token) | Waiter::Attach(token, _)) = waiter else { return op };
-        match self.callers.get(&token) {
-            Some(caller) if !matches!(op, Op::AuditAppend(_)) => {
-                // Nodes repeat their registrations, and the attaches that were refused.
-                // Daemons on the cluster's own hosts write their progress to records.
-                let is_routine = caller.principal == Principal::Node
-                    || schema::calls::all().get(&caller.entry.action).is_some_and(|call| call.is_routine);
-                Op::Audited {
-                    entry: Box::new(caller.entry.clone().sanitized()),
-                    is_routine,
-                    op: Box::new(op),
-                }
-            }
-            _ => op,
+    /// Describes the caller of a command, for the event log, the audit log and the response cache.
+    fn requester(&self, waiter: Waiter, op: &Op) -> Option<Requester> {
+        let (Waiter::Admin(token) | Waiter::Attach(token, _)) = waiter else { return None };
+        let caller = self.callers.get(&token)?;
+        // The event of an enrollment or an attach names the daemon, and so needs no caller.
+        let is_named = matches!(waiter, Waiter::Admin(_)) && caller.principal != Principal::Anonymous;
+        // A dry run would copy the whole audit log in order to append to it.
+        let is_audited = !op.is::<AuditAppend>() && !self.dry_runs.contains(token);
+        // Nodes repeat their registrations, and the attaches that were refused. Backup daemons report their progress.
+        let is_routine = caller.principal == Principal::Node
+            || schema::calls::all().get(&caller.entry.action).is_some_and(|call| call.is_routine);
+        Some(Requester {
+            name: is_named.then(|| caller.entry.caller.clone()),
+            project: caller.principal.project().map(String::from),
+            audit: is_audited.then(|| caller.entry.clone().sanitized().into()),
+            is_routine,
+        })
+    }
+
+    /// Refuses a command that would stop a metad which has to apply it.
+    fn check_command(&self, waiter: Waiter, command: &Command) -> Result<(), AdminRefusal> {
+        self.check_level(&command.op)?;
+        if matches!(waiter, Waiter::Admin(_)) {
+            // A handler may have copied an unknown enum value from the client's request.
+            Command::decode(&command.encode()).map_err(|error| invalid(error.to_string()))?;
         }
+        Ok(())
     }
 
     fn submit(&mut self, waiter: Waiter, request: Option<RequestId>, op: Op) -> Proposal {
         self.next_proposal += 1;
         let proposal = Proposal(self.next_proposal);
         self.pending.insert(proposal, waiter);
-        if let Err(refusal) = self.check_level(&op) {
+        let caller = self.requester(waiter, &op);
+        let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
+        if let Err(refusal) = self.check_command(waiter, &command) {
             if let Waiter::Admin(token) = waiter {
                 self.pending.remove(&proposal);
                 self.respond_to_admin(token, Err(refusal));
@@ -49,16 +64,6 @@ impl Core {
             self.failed(proposal);
             return proposal;
         }
-        // The event of an enrollment names the daemon, and so needs no caller.
-        let caller = match waiter {
-            Waiter::Admin(token) => {
-                self.callers.get(&token).filter(|caller| caller.principal != Principal::Anonymous)
-            }
-            _ => None,
-        };
-        let caller = caller.map(|caller| caller.entry.caller.clone());
-        let op = self.audited(waiter, op);
-        let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
         match waiter {
             Waiter::Admin(token) if self.dry_runs.contains(token) => {
                 self.dry_runs.record(token, command, Some(proposal))

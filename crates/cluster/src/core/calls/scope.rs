@@ -7,19 +7,16 @@
 //! Only refusals are redacted centrally. Each handler must remove other projects' names from its own response.
 
 use crate::core::calls::ids::Caller;
-use crate::core::commands::command::Op;
-use crate::core::jobs::rows::{Job, JobKind};
-use crate::features::access::web::WebOp;
-use crate::features::access::{AccessOp, AccessRefusal};
+use crate::core::commands::op::Op;
+use crate::core::jobs;
 use crate::state::MetaState;
 use proto::names::project_of;
-use proto::{JobId, RequestId, VolumeId};
-use schema::backups::Work;
+use proto::{JobId, RequestId};
+use schema::access::AccessRefusal;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::request::{Object, Request};
 use schema::roles::privileges::Privilege;
 use schema::roles::{Principal, Rights, Role};
-use schema::v1;
 
 /// Stands for the name of a clone or parent that the caller may not see.
 const HIDDEN: &str = "(outside the project)";
@@ -35,11 +32,24 @@ fn trashed_name<'a>(state: &'a MetaState, word: &str) -> Option<&'a str> {
     Some(&state.trash()[&state.find_trashed(word).ok()?].volume.name)
 }
 
-/// Returns the volume that a job works on.
-pub(crate) fn volume_of(state: &MetaState, job: &Job) -> Option<VolumeId> {
-    match job.kind {
-        JobKind::MoveVolume { volume } => Some(volume),
-        _ => Some(state.branches().get(&job.branch)?.volume),
+/// Hides the clones and parents outside `project` that a refusal names.
+pub(crate) fn redact_refusal(project: Option<&str>, refusal: &mut AdminRefusal) {
+    match refusal {
+        AdminRefusal::HasClones { clones, .. }
+        | AdminRefusal::TrashedHasClones { clones, .. }
+        | AdminRefusal::ClonesNeedCopies { clones, .. } => hide(project, clones),
+        AdminRefusal::ShrinkClone { parent, .. } | AdminRefusal::NothingLost { parent: Some(parent), .. } => {
+            hide(project, [parent])
+        }
+        _ => {}
+    }
+}
+
+fn hide<'n>(project: Option<&str>, names: impl IntoIterator<Item = &'n mut String>) {
+    for name in names {
+        if project.is_some() && !name.is_empty() && project_of(name) != project {
+            HIDDEN.clone_into(name);
+        }
     }
 }
 
@@ -93,8 +103,11 @@ impl<'a> Scope<'a> {
 
     /// Checks a command that metad has built. A limited caller may only change its own login that way.
     pub(crate) fn check_submitted(&self, op: &Op) -> Result<(), AdminRefusal> {
-        let is_own = matches!(op, Op::Access(AccessOp::Web(WebOp::Login(op))) if op.is_self_service());
-        if is_own || !self.is_limited() { Ok(()) } else { Err(self.forbid("administer the cluster")) }
+        if op.is_self_service() || !self.is_limited() {
+            Ok(())
+        } else {
+            Err(self.forbid("administer the cluster"))
+        }
     }
 
     pub(crate) fn require(&self, privilege: Privilege) -> Result<(), AdminRefusal> {
@@ -140,54 +153,13 @@ impl<'a> Scope<'a> {
         self.contains(name) && (self.rights.role != Role::Provisioner || owns())
     }
 
-    /// Returns whether the job's volume was in the project when the job started, and has not left it.
+    /// Returns whether the job belongs to the caller's project.
     pub(crate) fn has_job(&self, state: &MetaState, job: JobId) -> bool {
-        match state.backups().task(job).map(|task| &task.work) {
-            Some(Work::Backup(work)) => return work.volumes.iter().all(|name| self.contains(name)),
-            Some(Work::Restore(work)) => {
-                // An administrator may restore another project's backup, and the job's texts name its volume.
-                let mut backups =
-                    state.backups().values::<schema::backups::Catalog>().flat_map(|catalog| &catalog.backups);
-                let is_own = |entry: &schema::backups::CatalogEntry| {
-                    entry.id == work.backup && self.contains(&entry.volume)
-                };
-                return self.contains(&work.volume) && (self.contains(&work.backup) || backups.any(is_own));
-            }
-            _ => {}
-        }
-        state.jobs().get(&job).is_some_and(|job| {
-            let volume = volume_of(state, job).and_then(|volume| state.any_volume(volume));
-            let name = job.name.strip_prefix("volume ").unwrap_or(&job.name);
-            self.contains(name) && volume.is_some_and(|volume| self.contains(&volume.name))
-        })
-    }
-
-    /// Hides the clones and parents outside the project that a refusal names.
-    pub(crate) fn redact_refusal(&self, refusal: &mut AdminRefusal) {
-        match refusal {
-            AdminRefusal::HasClones { clones, .. }
-            | AdminRefusal::TrashedHasClones { clones, .. }
-            | AdminRefusal::ClonesNeedCopies { clones, .. } => self.hide(clones),
-            AdminRefusal::ShrinkClone { parent, .. }
-            | AdminRefusal::NothingLost { parent: Some(parent), .. } => self.hide([parent]),
-            _ => {}
-        }
+        state.jobs().get(&job).is_some_and(|row| jobs::type_of(row).is_visible(state, row, self))
     }
 
     /// Replaces the names of related volumes outside the project. An administrator may clone across projects.
     pub(crate) fn hide<'n>(&self, names: impl IntoIterator<Item = &'n mut String>) {
-        names
-            .into_iter()
-            .filter(|name| !name.is_empty() && !self.contains(name))
-            .for_each(|name| HIDDEN.clone_into(name));
-    }
-
-    /// A job that is blocked by clones names them in its reason.
-    pub(crate) fn redact_job(&self, state: &MetaState, job: &mut v1::Job) {
-        let volume = state.jobs().get(&JobId(job.id)).and_then(|row| volume_of(state, row));
-        let clones = volume.map(|volume| state.clones_of_volume(volume)).unwrap_or_default();
-        if clones.iter().any(|clone| !self.contains(clone) && job.problem.contains(clone)) {
-            job.problem = "the job is blocked, possibly by a clone outside the project".into();
-        }
+        hide(self.rights.project.as_deref(), names);
     }
 }

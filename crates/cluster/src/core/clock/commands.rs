@@ -1,9 +1,11 @@
 //! Advances the clocks with each command.
 
 use crate::core::clock::JUMP_MIN_MS;
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;
-use schema::backups::guard::Timeline;
+use crate::stored::Tick;
 use schema::event::EventKind;
+use schema::rows::Timeline;
 
 impl MetaState {
     /// Returns the cluster's uptime as of the newest command, in milliseconds. It never decreases.
@@ -26,7 +28,7 @@ impl MetaState {
         let expected_ms = clock.wall_ms.map_or(wall_ms, |last| last.saturating_add(elapsed));
 
         if wall_ms.abs_diff(expected_ms) > JUMP_MIN_MS {
-            self.record_jump(expected_ms, wall_ms);
+            self.timeline.jump(expected_ms, wall_ms);
             self.header.clock.jumped_uptime_ms = Some(uptime_ms);
             self.log_event(wall_ms, EventKind::ClockJumped { from_ms: expected_ms, to_ms: wall_ms });
         }
@@ -36,18 +38,19 @@ impl MetaState {
 
     /// Returns the periods between the jumps of the wall clock, from which ages are computed.
     pub fn timeline(&self) -> Timeline {
-        // Without the record, only the last jump or restore is known, and nothing counts as older than that.
-        let clock = &self.header.clock;
-        let jump_ms =
-            clock.jumped_uptime_ms.map(|jumped| clock.wall_ms().saturating_sub(clock.uptime_ms - jumped));
-        let start_ms = jump_ms.max(self.recovery().map(|recovery| recovery.restored_ms)).unwrap_or(0);
-        self.backups().value("").unwrap_or_else(|| Timeline::starting_at(start_ms))
+        Timeline::clone(&self.timeline)
+    }
+}
+
+impl Apply for Tick {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
-    /// Begins a new period of the timeline.
-    pub(crate) fn record_jump(&mut self, from_ms: u64, to_ms: u64) {
-        let mut timeline = self.timeline();
-        timeline.jump(from_ms, to_ms);
-        self.put_record("", &timeline);
+    fn apply(&self, _: &mut MetaState, _: u64) -> bool {
+        // `MetaState::apply` has already advanced the clocks, as it does for every command.
+        true
     }
 }

@@ -6,9 +6,9 @@
 //! depends on these clocks.
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::Tick;
 use errors::health_codes;
 use proto::{NodeId, Span, Time};
 use schema::v1::{Health, HealthCheck};
@@ -99,7 +99,7 @@ impl Core {
         let left = TICK_INTERVAL_MS.saturating_sub(self.uptime_ms().saturating_sub(state.uptime_ms()));
         self.uptime.next_tick = self.now + Span::millis(left).max(TICK_RETRY);
         if left == 0 && state.header().cluster.is_some() {
-            self.propose_internal(ProposalKey::Tick, Op::Tick);
+            self.propose_internal(ProposalKey::Tick, Tick {}.into());
         }
     }
 

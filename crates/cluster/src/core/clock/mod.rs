@@ -10,18 +10,13 @@ pub(crate) mod leader;
 #[cfg(test)]
 mod tests;
 
+use crate::registry::Registry;
+use crate::stored::{ClusterClock, Tick};
 use proto::limits::JUMP_HOLD_MS;
 pub use schema::backups::guard::{JUMP_MIN_MS, is_in_future};
-use serde::{Deserialize, Serialize};
 
-/// Both clocks, as of the newest command.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ClusterClock {
-    /// `None` before the first command.
-    wall_ms: Option<u64>,
-    uptime_ms: u64,
-    /// The uptime at which the last jump of the wall clock was noticed.
-    jumped_uptime_ms: Option<u64>,
+pub(super) fn register(registry: &mut Registry<()>) {
+    registry.command::<Tick>();
 }
 
 impl ClusterClock {
@@ -38,13 +33,7 @@ impl ClusterClock {
     /// Returns the date (Unix ms) at which the uptime will reach `uptime_ms`. The date that was `announced`
     /// is kept while it is about right, so that status output does not change from call to call.
     pub(crate) fn date_of(&self, uptime_ms: u64, announced: u64) -> u64 {
-        let wall_ms = self.wall_ms.unwrap_or(0);
-        let date = wall_ms.saturating_add(uptime_ms).saturating_sub(self.uptime_ms);
+        let date = self.wall_ms().saturating_add(uptime_ms).saturating_sub(self.uptime_ms);
         if date.abs_diff(announced) > JUMP_MIN_MS { date } else { announced }
-    }
-
-    /// Returns the wall clock of the newest command, in Unix milliseconds.
-    pub fn wall_ms(&self) -> u64 {
-        self.wall_ms.unwrap_or(0)
     }
 }

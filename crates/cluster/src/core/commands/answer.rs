@@ -1,13 +1,12 @@
 //! The result of applying a command.
 
-use crate::core::tables::KeyChange;
 use proto::control::MetaResponse;
-use proto::{BranchId, ClusterId, Generation, JobId, NodeId, VolumeId};
+use schema::Any;
 use schema::refusal::AdminRefusal;
-use serde::{Deserialize, Serialize};
+use schema::table::KeyChange;
 
 /// The response to a command, for its proposer.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub enum Response {
     /// The response to a node's request.
     Node(MetaResponse),
@@ -15,6 +14,24 @@ pub enum Response {
     Admin(Result<AdminResponse, AdminRefusal>),
     /// The response to a command of the leader itself: whether it changed anything.
     Internal(bool),
+}
+
+impl From<MetaResponse> for Response {
+    fn from(response: MetaResponse) -> Response {
+        Response::Node(response)
+    }
+}
+
+impl From<Result<AdminResponse, AdminRefusal>> for Response {
+    fn from(decision: Result<AdminResponse, AdminRefusal>) -> Response {
+        Response::Admin(decision)
+    }
+}
+
+impl From<bool> for Response {
+    fn from(has_changed: bool) -> Response {
+        Response::Internal(has_changed)
+    }
 }
 
 /// The result of applying one command.
@@ -27,78 +44,34 @@ pub struct Outcome {
 }
 
 /// The result of an administrator's command or call that succeeded.
-///
-/// The response cache stores a result by the position of its variant. The `Reserved` variants only hold their positions,
-/// and never occur.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+#[derive(Clone, PartialEq, Debug)]
 pub enum AdminResponse {
-    /// The request has no result to return.
+    /// The command has no result to return.
     Done,
     /// The request was a dry run, and its command would have succeeded.
     DryRunPassed,
-    /// The new cluster's ID.
-    ClusterCreated {
-        cluster: ClusterId,
-    },
-    Reserved3,
-    Reserved4,
-    Reserved5,
-    /// The ID of the node that was added or registered, and of its cluster.
-    NodeAdded {
-        node: NodeId,
-        cluster: ClusterId,
-    },
-    Reserved7,
-    Reserved8,
-    Reserved9,
-    /// The ID of a volume that was created, cloned, restored or adopted.
-    VolumeCreated {
-        volume: VolumeId,
-    },
-    Reserved11,
-    Reserved12,
-    /// Whether an `Op::Migrate` has left the volume with a target to migrate to.
-    ConditionMet(bool),
-    Reserved14,
-    Reserved15,
-    Reserved16,
-    /// The snapshots are committed but may not be sealed yet.
-    SnapshotsStarted {
-        keys: Vec<(BranchId, Generation)>,
-    },
-    Reserved18,
-    /// The ID of the new job, or of the identical job that was already running.
-    JobStarted {
-        job: JobId,
-    },
-    Reserved20,
-    /// The deleted volume is retained in the trash until this time, in Unix milliseconds.
-    Trashed {
-        until_ms: u64,
-    },
-    Reserved22,
-    Reserved23,
-    Reserved24,
-    Reserved25,
-    /// The daemon that a token has enrolled.
-    Enrolled(crate::features::access::Enrolled),
-    Reserved27,
-    Reserved28,
-    Reserved29,
-    Reserved30,
-    /// The version of the records that a commit has written.
-    Committed {
-        version: u64,
-    },
-    /// The response to a call, as an encoded message of the API. It is never stored.
-    Encoded(#[serde(skip)] Vec<u8>),
+    /// The result of a command, or the response to a call.
+    Message(Any),
 }
 
 impl AdminResponse {
+    /// Wraps a message.
+    pub fn of(message: &impl prost::Name) -> AdminResponse {
+        AdminResponse::Message(Any::of(message))
+    }
+
+    /// Returns the message.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless it is an `M`. That happens if a client has used its request ID for a different call before.
+    pub fn get<M: prost::Name + Default>(&self) -> Result<M, AdminRefusal> {
+        let AdminResponse::Message(any) = self else { return Err(AdminRefusal::OutcomeUnknown) };
+        any.get().ok_or(AdminRefusal::OutcomeUnknown)
+    }
+
     /// Returns the message in the response to the call `M`, or `None` if the response has none, as after a dry run.
     pub fn message<M: schema::calls::Method>(&self, _: M) -> Option<M::Response> {
-        let AdminResponse::Encoded(bytes) = self else { return None };
-        prost::Message::decode(bytes.as_slice()).ok()
+        self.get().ok()
     }
 }

@@ -7,9 +7,17 @@ pub mod answer;
 pub mod audit;
 pub mod command;
 pub(crate) mod dedup;
-pub mod dispatch;
 pub mod event;
+pub mod op;
 pub mod validate;
+
+use crate::registry::Registry;
+use crate::stored::{AuditAppend, EventLog};
+
+pub(super) fn register(registry: &mut Registry<()>) {
+    registry.command::<AuditAppend>();
+    registry.command::<EventLog>();
+}
 
 /// Sums byte counts with saturation, because values reported by nodes must not cause an overflow.
 pub fn total(bytes: impl Iterator<Item = u64>) -> u64 {

@@ -3,9 +3,9 @@
 //! `Progress` estimates the remaining time of jobs for status output. `ResyncWatchdog` detects resyncs that
 //! have stalled, so that the planner can try other drives or another session.
 
-use crate::core::jobs::rows::JobKind;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::move_job::MoveKind;
 use proto::{BranchId, JobId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -121,28 +121,27 @@ impl Core {
             return;
         }
         self.progress.next = self.now + SAMPLE_INTERVAL;
-        let running = || state.index().jobs.values().chain(&state.index().moves).copied();
-        let ids: BTreeSet<JobId> = running().collect();
-        self.progress.jobs.retain(|j, _| ids.contains(j));
-        for job in ids {
-            let row = &state.jobs()[&job];
-            let (left, counters) = if row.kind.is_move() {
-                self.move_counters(state, row.kind)
-            } else {
-                let status =
-                    state.branches().get(&row.branch).and_then(|b| self.session_status(row.branch, b));
-                let s = status.and_then(|s| s.job).filter(|s| s.job == job);
-                s.map_or((0, (0, 0, 0)), |s| (s.total.saturating_sub(s.done), (s.done, s.total, 0)))
-            };
+        let index = state.index();
+        let running: BTreeSet<JobId> = index.jobs.values().chain(index.moves.keys()).copied().collect();
+        self.progress.jobs.retain(|job, _| running.contains(job));
+        for (&job, &kind) in &index.moves {
+            let (left, counters) = self.move_counters(state, kind);
             self.progress.note(self.now, job, left, counters);
+        }
+        for (&branch, &job) in &index.jobs {
+            let session = state.branches().get(&branch).and_then(|row| self.session_status(branch, row));
+            let status = session.and_then(|session| session.job).filter(|status| status.job == job);
+            let done = status.map_or(0, |status| status.done);
+            let total = status.map_or(0, |status| status.total);
+            self.progress.note(self.now, job, total.saturating_sub(done), (done, total, 0));
         }
     }
 
     /// Returns the remaining bytes and the progress counters of a drain or balance job.
-    fn move_counters(&self, state: &MetaState, kind: JobKind) -> (u64, Counters) {
+    fn move_counters(&self, state: &MetaState, kind: MoveKind) -> (u64, Counters) {
         let drives = state.drained_drives(kind);
         let on: BTreeSet<BranchId> = match kind {
-            JobKind::Balance => state.index().unhealthy.clone(),
+            MoveKind::Balance(()) => state.index().unhealthy.clone(),
             _ => drives
                 .iter()
                 .filter_map(|d| state.index().uses.get(d))
@@ -152,7 +151,7 @@ impl Core {
         };
         let reported = on.iter().filter_map(|b| self.session_status(*b, state.branches().get(b)?));
         let (left, moved) = reported.fold((0, 0), |(l, m), s| (l + s.resync_left, m + s.resync_moved));
-        let here = if kind == JobKind::Balance {
+        let here = if kind == MoveKind::Balance(()) {
             state.header().last_incarnation
         } else {
             state.replicas_to_move(kind)
@@ -162,7 +161,7 @@ impl Core {
 
     /// Estimates the bytes left on the drives being drained. The reported usage is reduced by the share of
     /// replicas that only await deletion.
-    pub(crate) fn bytes_to_move(&self, state: &MetaState, kind: JobKind) -> u64 {
+    pub(crate) fn bytes_to_move(&self, state: &MetaState, kind: MoveKind) -> u64 {
         let one = |drive| {
             let present = state.replicas_on(drive);
             let garbage = state.garbage_count(drive);

@@ -1,86 +1,51 @@
-//! The views of jobs.
+//! The views of the jobs that work on one volume.
 
-use crate::core::jobs::rows::{Job, JobKind, JobState};
-use crate::core::leader::Core;
+use crate::core::calls::scope::Scope;
+use crate::registry::View;
 use crate::state::MetaState;
 use proto::control::JobBlocker;
-use proto::{BranchId, JobId};
-use schema::procedure::Procedure;
+use proto::{BranchId, JobId, VolumeId};
+use schema::rows::JobRow;
 use schema::v1;
 
-impl Core {
-    pub(crate) fn job_views(&self, state: &MetaState) -> Vec<v1::Job> {
-        let tasks = state.backups().values().map(schema::backups::Task::job);
-        let mut jobs =
-            Vec::from_iter(state.jobs().keys().filter_map(|id| self.job_view(state, *id)).chain(tasks));
-        let procedures = state.backups().values::<Procedure>().map(|one| self.procedure_view(state, one));
-        jobs.extend(procedures.map(|job| v1::Job { result: String::new(), ..job }));
-        jobs.sort_by_key(|job| (job.started_ms, job.id));
-        jobs
-    }
+/// Returns whether the job's volume was in the caller's project when the job started, and has not left it.
+pub(crate) fn is_in_project(state: &MetaState, row: &JobRow, scope: &Scope) -> bool {
+    let Some((first_name, id)) = row.volume_ids.first_key_value() else { return false };
+    let volume = state.any_volume(VolumeId(*id));
+    scope.contains(first_name) && volume.is_some_and(|volume| scope.contains(&volume.name))
+}
 
-    pub(crate) fn job_view(&self, state: &MetaState, id: JobId) -> Option<v1::Job> {
-        let Some(job) = state.jobs().get(&id) else {
-            if let Some(procedure) = state.backups().find::<Procedure>(&Procedure::record_name(id.0)) {
-                return Some(self.procedure_view(state, procedure));
-            }
-            let task = state.backups().task(id)?;
-            return Some(v1::Job { result: task.result.to_string(), ..task.job() });
-        };
-        if job.kind.is_move() {
-            return Some(self.move_view(state, id, job));
+/// Replaces the job's problem if that names a clone of `volume` outside the caller's project.
+pub(crate) fn hide_clones(state: &MetaState, volume: VolumeId, scope: Option<&Scope>, job: &mut v1::Job) {
+    let Some(scope) = scope.filter(|scope| scope.is_confined()) else { return };
+    let clones = state.clones_of_volume(volume);
+    if clones.iter().any(|clone| !scope.contains(clone) && job.problem.contains(clone)) {
+        job.problem = "the job is blocked, possibly by a clone outside the project".into();
+    }
+}
+
+/// Adds the progress that the branch's session has reported for its running job.
+pub(super) fn add_progress(view: &View, branch: BranchId, scope: Option<&Scope>, job: &mut v1::Job) {
+    let View { core, state, .. } = *view;
+    let Some(row) = state.branches().get(&branch) else { return };
+    let id = JobId(job.id);
+    // The volume may have been renamed since the start.
+    job.target = format!("volume {}", state.branch_name(branch));
+    let reported = core.session_status(branch, row).and_then(|session| session.job);
+    if let Some(status) = reported.filter(|status| status.job == id) {
+        job.done = status.done;
+        job.total = status.total;
+        job.seconds_left = core.progress.seconds_left(id);
+        if let Some(blocker) = status.blocker {
+            job.problem = describe_problem(state, branch, blocker);
         }
-        let row = state.branches().get(&job.branch).filter(|_| job.state == JobState::Running);
-        let reported = row.and_then(|row| self.session_status(job.branch, row));
-        let status = reported.and_then(|s| s.job).filter(|s| s.job == id);
-        let problem = match (row, status) {
-            (None, _) => failure_reason(job),
-            (Some(_), None) => match self.consolidations.parked(id) {
-                Some(blocker) => describe_problem(state, job.branch, blocker),
-                None => "waiting for a session".to_owned(),
-            },
-            (Some(_), Some(s)) => {
-                s.blocker.map_or_else(String::new, |t| describe_problem(state, job.branch, t))
-            }
+    } else {
+        job.problem = match core.consolidations.parked(id) {
+            Some(blocker) => describe_problem(state, branch, blocker),
+            None => "waiting for a session".to_owned(),
         };
-        Some(v1::Job {
-            // A running job shows the volume's current name.
-            target: format!(
-                "volume {}",
-                row.map_or_else(|| job.name.clone(), |_| state.branch_name(job.branch))
-            ),
-
-            done: status.map_or(0, |s| s.done),
-            total: status.map_or(0, |s| s.total),
-            seconds_left: self.progress.seconds_left(id).filter(|_| status.is_some()),
-            problem,
-            ..job_message(id, job)
-        })
     }
-}
-
-/// Describes a job without its progress.
-pub(crate) fn job_message(id: JobId, job: &Job) -> v1::Job {
-    v1::Job {
-        id: id.0,
-        kind: job.kind.to_api().into(),
-        target: job.name.clone(),
-        state: job.state.to_api().into(),
-        started_ms: job.started_ms,
-        ended_ms: job.ended_ms,
-        ..Default::default()
-    }
-}
-
-/// Describes why a job failed and what would help. The text is empty if it did not fail.
-fn failure_reason(job: &Job) -> String {
-    match (job.state, job.kind) {
-        (JobState::Failed { written }, JobKind::Shrink { to, .. }) => format!(
-            "byte {written} holds data and is beyond the new size {to}; the volume is unchanged. \
-             Move the data, or use --discard"
-        ),
-        _ => String::new(),
-    }
+    hide_clones(state, row.volume, scope, job);
 }
 
 /// Describes the problem that a session reports for its job, and what would help.

@@ -2,10 +2,10 @@
 
 use crate::core::calls::call::{Call, Reply, Result, invalid};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::Op;
-use crate::core::membership::settings::Setting;
 use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
+use crate::stored::SettingSet;
+use crate::stored::setting_set::Setting;
 use schema::{rpc, v1};
 
 pub(crate) fn register(registry: &mut Registry<()>) {
@@ -27,7 +27,7 @@ fn set_config(
     request: v1::SetConfigRequest,
 ) -> Result<Reply<v1::Settings>> {
     let setting = Setting::parse(&request.key, &request.value)?;
-    Ok(Reply::Propose(Op::SettingSet { setting }))
+    Ok(Reply::propose(SettingSet { setting: Some(setting) }))
 }
 
 fn new_settings(view: &View, _: &Call, _: &AdminResponse) -> Result<Option<v1::Settings>> {
@@ -43,17 +43,7 @@ fn settings_view(state: &MetaState) -> v1::Settings {
 /// Returns the newest `limit` events whose number is greater than `after`, oldest first.
 fn list_events(view: &View, _: &Call, request: v1::ListEventsRequest) -> Result<v1::Events> {
     let newer = view.state.events().range(request.after.saturating_add(1)..);
-    let mut events = Vec::new();
-    for (number, event) in newer.rev().take(request.limit as usize) {
-        events.push(v1::Event {
-            number: *number,
-            time_ms: event.at_ms,
-            severity: event.kind.severity().into(),
-            kind: v1::EventKind::from(&event.kind).into(),
-            text: event.kind.to_string(),
-            caller: event.caller.clone().unwrap_or_default(),
-        });
-    }
+    let mut events = Vec::from_iter(newer.rev().take(request.limit as usize).map(|(_, event)| event.clone()));
     events.reverse();
     Ok(v1::Events { events })
 }

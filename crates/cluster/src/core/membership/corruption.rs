@@ -4,10 +4,13 @@
 //! leader only ensures that the branch has a session for as long as a heartbeat asks for one. See
 //! `docs/internals/consistency.md#corruption-and-repair`.
 
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::leader::Core;
 use crate::state::MetaState;
-use proto::control::{BadBlockCount, DriveStatus};
+use crate::stored::CorruptionReported;
+use proto::control::{BadBlockCount, Corruption, DriveStatus, MetaResponse};
 use proto::{BranchId, DriveId};
+use schema::event::EventKind;
 
 impl Core {
     /// Queues for planning the branches that a heartbeat reports as having bad blocks and no session.
@@ -40,5 +43,31 @@ impl Core {
     pub(crate) fn bad_block_count(&self, state: &MetaState, branch: BranchId) -> u64 {
         let all = state.drives().keys().flat_map(|d| self.bad_blocks_on(state, *d));
         all.filter(|d| d.branch == branch).map(|d| u64::from(d.blocks)).sum()
+    }
+}
+
+impl Apply for CorruptionReported {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        let CorruptionReported { branch, report } = *self;
+        // Reports about a branch that has been deleted since are dropped.
+        if state.branches.contains_key(&branch) {
+            let name = state.branch_name(branch);
+            let event = match report {
+                Corruption::Drive { drive, found, repaired } => {
+                    EventKind::BadBlocks { name, drive, found, repaired }
+                }
+                Corruption::Unrecoverable { blocks, first_offset: first } => {
+                    EventKind::BlocksLost { name, blocks, first }
+                }
+            };
+            state.log_event(at, event);
+        }
+        MetaResponse::Ok
     }
 }

@@ -5,12 +5,13 @@
 //! Invariant: every replica keeps its incarnation, and none enters or leaves an in-sync set.
 
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::leader::Core;
 use crate::core::membership::nodes::no_node;
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
+use crate::registry::View;
 use crate::state::MetaState;
+use crate::stored::DriveMove;
 use errors::{ErrorCode, Failure};
 use proto::pages::{ChunkPage, ChunkRun};
 use proto::{BranchId, Configuration, DriveId, Member, MemberState, MountId, NodeId};
@@ -35,47 +36,6 @@ impl MetaState {
     /// Returns whether every slice is down, or has not reported since a metadata restore.
     pub fn is_out_of_use(&self, drive: DriveId) -> bool {
         self.slices_of(drive).all(|slice| self.drive_down(slice) || self.awaits_inventory(slice))
-    }
-
-    pub(crate) fn apply_drive_move(
-        &mut self,
-        at: u64,
-        drive: DriveId,
-        to: NodeId,
-        mounts: &BTreeMap<DriveId, Vec<MountId>>,
-    ) -> Decision {
-        let slices = self.known_slices(drive)?;
-        let from = self.drives[&drive].node;
-        self.nodes.get(&to).ok_or_else(|| no_node(to))?;
-        if from == to {
-            return Ok(AdminResponse::Done);
-        }
-        if !self.is_out_of_use(drive) || self.is_outdated_copy(drive, mounts) {
-            return Err(AdminRefusal::DriveOnOtherNode { drive, node: from, name: self.node_name(from) });
-        }
-        let uptime_ms = self.uptime_ms();
-        let mut branches = BTreeSet::new();
-        for slice in slices {
-            // The drive stays down until its new node serves it.
-            let down = self.drive_down(slice).then_some(at);
-            let row = self.drives.get_mut(&slice).expect("listed above");
-            row.node = to;
-            row.down = down;
-            row.down_uptime_ms = uptime_ms;
-            row.changes += 1;
-            self.mark_dirty(Key::Drive(slice));
-            for branch in self.branches_on(slice).cloned().unwrap_or_default().into_keys() {
-                self.record_change(Change::RetentionList(slice, branch));
-                branches.insert(branch);
-            }
-        }
-        branches.into_iter().for_each(|branch| self.readdress_branch(at, branch));
-        self.record_change(Change::Nodes);
-        self.log_event(
-            at,
-            EventKind::DriveMoved { drive, from: self.node_name(from), to: self.node_name(to) },
-        );
-        Ok(AdminResponse::Done)
     }
 
     /// Points each member at the node that has its drive now, and returns whether any has changed. A member that
@@ -115,7 +75,7 @@ impl MetaState {
             if has_changed {
                 let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
                 chunks.put_page(page, ChunkPage::encode(runs));
-                self.mark_dirty(Key::Chunks(branch, page));
+                self.changed_pages.insert((branch, page));
             }
         }
         self.index.layouts.remove_branch(branch);
@@ -132,8 +92,66 @@ impl MetaState {
         let guest = self.branches[&branch].guest().map(|guest| guest.node);
         let Some((node, epoch)) = guest.zip(self.next_epoch(branch)) else { return self.end_session(branch) };
         self.branches.entry(branch).and_modify(|row| row.epoch = epoch);
-        self.mark_dirty(Key::Branch(branch));
         self.record_change(Change::Fenced(node, branch, epoch));
+    }
+}
+
+impl DriveMove {
+    fn mounts_by_slice(&self) -> BTreeMap<DriveId, Vec<MountId>> {
+        self.mounts.iter().map(|history| (history.slice, history.mounts.clone())).collect()
+    }
+}
+
+impl Apply for DriveMove {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let DriveMove { drive, to, .. } = *self;
+        let slices = state.known_slices(drive)?;
+        let from = state.drives[&drive].node;
+        state.nodes.get(&to).ok_or_else(|| no_node(to))?;
+        if from == to {
+            return Ok(AdminResponse::Done);
+        }
+        if !state.is_out_of_use(drive) || state.is_outdated_copy(drive, &self.mounts_by_slice()) {
+            return Err(AdminRefusal::DriveOnOtherNode { drive, node: from, name: state.node_name(from) });
+        }
+        let uptime_ms = state.uptime_ms();
+        let mut branches = BTreeSet::new();
+        for slice in slices {
+            // The drive stays down until its new node serves it.
+            let down = state.drive_down(slice).then_some(at);
+            let row = state.drives.get_mut(&slice).expect("listed above");
+            row.node = to;
+            row.down = down;
+            row.down_uptime_ms = uptime_ms;
+            row.changes += 1;
+            for branch in state.branches_on(slice).cloned().unwrap_or_default().into_keys() {
+                state.record_change(Change::RetentionList(slice, branch));
+                branches.insert(branch);
+            }
+        }
+        branches.into_iter().for_each(|branch| state.readdress_branch(at, branch));
+        state.record_change(Change::Nodes);
+        state.log_event(
+            at,
+            EventKind::DriveMoved { drive, from: state.node_name(from), to: state.node_name(to) },
+        );
+        Ok(AdminResponse::Done)
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        // The drive's old node may have come back since the I/O layer looked.
+        view.core.check_drive_move(view.state, self.drive, self.to, &self.mounts_by_slice())
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        // The mount history stays out of the log, because it is the proof that a node has the drive.
+        (self.drive.to_string(), format!("to={}", self.to))
     }
 }
 

@@ -48,12 +48,12 @@ impl MetaState {
     /// planned maintenance.
     pub fn flap_count(&self, id: NodeId) -> u8 {
         let Some(node) = self.nodes.get(&id) else { return 0 };
+        let stored = u8::try_from(node.flap_count).unwrap_or(u8::MAX);
         if node.down.is_none() {
-            return node.flap_count;
+            return stored;
         }
         let since = node.down_uptime_ms;
-        let before =
-            if since.saturating_sub(node.up_uptime_ms) >= STABLE_AFTER_MS { 0 } else { node.flap_count };
+        let before = if since.saturating_sub(node.up_uptime_ms) >= STABLE_AFTER_MS { 0 } else { stored };
         let in_mass_failure = self.is_mass_failure() || self.header.mass_failure_ended_uptime_ms >= since;
         if in_mass_failure || node.process.0 == 0 || node.maintenance_ms.is_some() {
             before

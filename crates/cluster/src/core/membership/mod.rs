@@ -1,18 +1,54 @@
 //! The cluster's nodes and drives, their liveness and their versions, and the cluster's settings.
 
-pub(super) mod calls;
+mod calls;
 mod corruption;
 mod drive_move;
+pub(super) mod drives;
 pub mod flapping;
 pub(crate) mod liveness;
 pub(crate) mod mounts;
 pub(crate) mod nodes;
 pub(crate) mod reports;
 pub(crate) mod rollback;
-pub mod rows;
-pub mod settings;
-mod slices;
+mod rows;
+mod settings;
+pub(crate) mod slices;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upgrades;
 mod versions;
+
+use crate::registry::Registry;
+use crate::stored::{
+    ClusterInit, CorruptionReported, DriveDown, DriveFill, DriveGrown, DriveIdentified, DriveMounted,
+    DriveMove, DriveRemove, DriveRetire, DriveUp, LevelRaise, NodeAdd, NodeBuild, NodeDown, NodeDrain,
+    NodeMaintenance, NodeReadmit, NodeRegister, NodeRemove, NodeRename, NodeStopped, NodeUp, SettingSet,
+};
+
+pub(super) fn register(registry: &mut Registry<()>) {
+    registry.command::<ClusterInit>();
+    registry.command::<SettingSet>();
+    registry.command::<NodeAdd>();
+    registry.command::<NodeRegister>();
+    registry.command::<NodeReadmit>();
+    registry.command::<NodeRename>();
+    registry.command::<NodeDrain>();
+    registry.command::<NodeMaintenance>();
+    registry.command::<NodeRemove>();
+    registry.command::<NodeStopped>();
+    registry.command::<NodeDown>();
+    registry.command::<NodeUp>();
+    registry.command::<DriveMounted>();
+    registry.command::<DriveIdentified>();
+    registry.command::<DriveGrown>();
+    registry.command::<DriveDown>();
+    registry.command::<DriveUp>();
+    registry.command::<DriveFill>();
+    registry.command::<DriveRetire>();
+    registry.command::<DriveRemove>();
+    registry.command::<DriveMove>();
+    registry.command::<NodeBuild>();
+    registry.command::<LevelRaise>();
+    registry.command::<CorruptionReported>();
+    calls::register(registry);
+}

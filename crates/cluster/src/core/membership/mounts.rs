@@ -5,8 +5,9 @@
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::calls::ids::Token;
-use crate::core::commands::command::Op;
+use crate::core::commands::op::Op;
 use crate::state::MetaState;
+use crate::stored::DriveMounted;
 use proto::Time;
 use proto::control::StoredReplica;
 use std::collections::VecDeque;
@@ -17,8 +18,8 @@ const STEP_REPLICAS: usize = 1024;
 #[derive(Debug)]
 struct Check {
     token: Token,
-    /// The [`Op::DriveMounted`] with the findings so far.
-    op: Op,
+    /// The command with the findings so far.
+    op: DriveMounted,
     remaining: std::vec::IntoIter<StoredReplica>,
 }
 
@@ -27,8 +28,8 @@ struct Check {
 pub(crate) struct MountChecks(VecDeque<Check>);
 
 impl MountChecks {
-    /// Begins to complete `op`, an [`Op::DriveMounted`] without findings.
-    pub fn begin(&mut self, token: Token, op: Op, replicas: Vec<StoredReplica>) {
+    /// Begins to complete `op`, which has no findings yet.
+    pub fn begin(&mut self, token: Token, op: DriveMounted, replicas: Vec<StoredReplica>) {
         self.0.push_front(Check { token, op, remaining: replicas.into_iter() });
     }
 
@@ -39,9 +40,7 @@ impl MountChecks {
     /// Takes one step. Returns a request and its command if that has completed a comparison.
     pub fn step(&mut self, state: &MetaState) -> Option<(Token, Op)> {
         let mut check = self.0.pop_front()?;
-        let Op::DriveMounted { drive, orphans, unknown, .. } = &mut check.op else {
-            unreachable!("only mounts are checked")
-        };
+        let DriveMounted { drive, orphans, unknown, .. } = &mut check.op;
         let mut cursor = Cursor::default();
         for replica in check.remaining.by_ref().take(STEP_REPLICAS) {
             // A drive that has missed the deletion of large volumes would otherwise make the command as large.
@@ -53,7 +52,7 @@ impl MountChecks {
                 u32::from(!state.was_placed(&replica) && !state.is_member(&mut cursor, *drive, &replica));
         }
         if check.remaining.as_slice().is_empty() {
-            return Some((check.token, check.op));
+            return Some((check.token, check.op.into()));
         }
         self.0.push_back(check);
         None

@@ -83,7 +83,7 @@ impl Core {
     pub(crate) fn drive_view(&self, state: &MetaState, id: DriveId) -> v1::Drive {
         let drive = &state.drives()[&id];
         let node = state.nodes().get(&drive.node);
-        let down_since_ms = drive.down.or(node.and_then(|n| n.down).map(|d| d.0));
+        let down_since_ms = drive.down.or(node.and_then(|n| n.down).map(|down| down.since_ms));
         let label = if drive.rolled_back {
             DriveState::RolledBack
         } else if drive.mounts.is_empty() {
@@ -115,9 +115,9 @@ impl Core {
                 .filter(|s| s.serving)
                 .map(|s| s.scrub_percent.into()),
             pool: state.pool_of(id).to_owned(),
-            media: state.media_of(id).map(v1::Media::from).unwrap_or_default().into(),
+            media: state.media_of(id).unwrap_or_default().into(),
             slices: Vec::new(),
-            hardware: state.backups().hardware(state.whole_drive(id)),
+            hardware: state.hardware(id),
             flush_micros: self.flush_latency(state, id).and_then(|span| u32::try_from(span.0 / 1000).ok()),
             slow_flushes: state.is_slow(id),
         }

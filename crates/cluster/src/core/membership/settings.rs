@@ -1,135 +1,22 @@
 //! Cluster-wide settings. They are replicated through Raft and changed with `blockctl config set`.
 
+use crate::core::calls::call::invalid;
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::tables::changelog::Change;
+use crate::state::MetaState;
+use crate::stored::setting_set::Setting;
+use crate::stored::{SettingSet, Settings};
 use proto::Span;
-use proto::limits::{
-    DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL, MAP_BYTES_DEFAULT, NODE_DEAD_TIMEOUT,
-    SCRUB_DEFAULT,
-};
+use proto::limits::{FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL};
 use proto::text::{format_ms, parse_duration, parse_size};
-use schema::event::Fill;
+use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
-use schema::v1;
-use serde::{Deserialize, Serialize};
-
-/// The current values of all settings.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Settings {
-    /// How long a node or drive may be down before its replicas are rebuilt elsewhere, in milliseconds.
-    pub down_out_ms: u64,
-    /// How long a node may send no heartbeat before it is marked down, in milliseconds.
-    pub node_dead_ms: u64,
-    /// The usage at which a drive accepts no new replicas and no new allocations by guests.
-    pub full_percent: u64,
-    /// How long deleted volumes are retained in the trash, in milliseconds. 0 erases them immediately.
-    pub trash_ms: u64,
-    /// The drive usage that raises a health warning.
-    pub warn_percent: u64,
-    /// The drive usage that raises a health error.
-    pub critical_percent: u64,
-    /// The interval in which every drive is scrubbed once, in milliseconds. 0 disables scrubbing.
-    pub scrub_ms: u64,
-    /// Whether the leader starts balance jobs by itself.
-    pub auto_balance: bool,
-    /// Whether the leader chooses the voters among the metads by itself.
-    pub auto_voters: bool,
-    /// The provisioned space, in percent of the capacity, above which a health warning is raised. 0 disables it.
-    pub overcommit_percent: u64,
-    /// Whether the feature level stays where it is, so that the daemons can still be downgraded.
-    pub hold_level: bool,
-    /// How much resyncs may slow down guests.
-    pub rebuild_pace: RebuildPace,
-    /// Whether volumes in the trash are erased early when a guest's write needs their space.
-    pub trash_gives_way: bool,
-    /// The bytes of memory that each drive may use for its block map and its checksum cache.
-    pub block_map: u64,
-    /// Whether every node accepts NBD clients over TCP.
-    pub remote_nbd: bool,
-}
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
-            down_out_ms: DOWN_OUT_DEFAULT.as_millis(),
-            node_dead_ms: NODE_DEAD_TIMEOUT.as_millis(),
-            full_percent: FULL_PERCENT_DEFAULT.into(),
-            trash_ms: MS_PER_DAY,
-            warn_percent: 80,
-            critical_percent: 90,
-            scrub_ms: SCRUB_DEFAULT.as_millis(),
-            auto_balance: true,
-            auto_voters: true,
-            overcommit_percent: 400,
-            hold_level: false,
-            rebuild_pace: RebuildPace::default(),
-            trash_gives_way: true,
-            block_map: MAP_BYTES_DEFAULT,
-            remote_nbd: false,
-        }
-    }
-}
-
-/// How much of their speed guests give up for resyncs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum RebuildPace {
-    /// Guests keep about 90 % of their speed.
-    Gentle,
-    /// Guests keep about 70 % of their speed.
-    #[default]
-    Balanced,
-    /// Guests keep about 40 % of their speed.
-    Urgent,
-}
-
-impl RebuildPace {
-    /// All paces, from the slowest to the fastest.
-    pub const ALL: [RebuildPace; 3] = [RebuildPace::Gentle, RebuildPace::Balanced, RebuildPace::Urgent];
-}
-
-impl From<RebuildPace> for v1::RebuildPace {
-    fn from(pace: RebuildPace) -> Self {
-        match pace {
-            RebuildPace::Gentle => Self::Gentle,
-            RebuildPace::Balanced => Self::Balanced,
-            RebuildPace::Urgent => Self::Urgent,
-        }
-    }
-}
-
-/// One setting with its value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Setting {
-    /// See [`Settings::down_out_ms`].
-    DownOut(u64),
-    /// See [`Settings::node_dead_ms`].
-    NodeDead(u64),
-    /// See [`Settings::full_percent`].
-    FullPercent(u64),
-    /// See [`Settings::trash_ms`].
-    Trash(u64),
-    /// See [`Settings::warn_percent`].
-    WarnPercent(u64),
-    /// See [`Settings::critical_percent`].
-    CriticalPercent(u64),
-    /// See [`Settings::scrub_ms`].
-    Scrub(u64),
-    /// See [`Settings::auto_balance`].
-    AutoBalance(bool),
-    /// See [`Settings::auto_voters`].
-    AutoVoters(bool),
-    /// See [`Settings::overcommit_percent`].
-    OvercommitPercent(u64),
-    /// See [`Settings::hold_level`].
-    HoldLevel(bool),
-    /// See [`Settings::rebuild_pace`].
-    RebuildPace(RebuildPace),
-    /// See [`Settings::trash_gives_way`].
-    TrashGivesWay(bool),
-    /// See [`Settings::block_map`].
-    BlockMap(u64),
-    /// See [`Settings::remote_nbd`].
-    RemoteNbd(bool),
-}
+use schema::rows::Fill;
+use schema::v1::RebuildPace;
 
 const MS_PER_DAY: u64 = 86_400_000;
+const PACES: [RebuildPace; 3] = [RebuildPace::Gentle, RebuildPace::Balanced, RebuildPace::Urgent];
 /// The keys of the settings whose values are words.
 const AUTO_BALANCE: &str = "auto_balance";
 const HOLD_LEVEL: &str = "hold_level";
@@ -172,9 +59,8 @@ impl Setting {
             return bytes.map(Setting::BlockMap).ok_or(refusal);
         }
         if key == REBUILD_PACE {
-            let pace =
-                RebuildPace::ALL.into_iter().find(|pace| v1::RebuildPace::from(*pace).to_string() == value);
-            return pace.map(Setting::RebuildPace).ok_or_else(bad_word);
+            let pace = PACES.into_iter().find(|pace| pace.to_string() == value);
+            return pace.map(|pace| Setting::RebuildPace(pace.into())).ok_or_else(bad_word);
         }
         if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, TRASH_GIVES_WAY, REMOTE_NBD].contains(&key) {
             return match value {
@@ -259,7 +145,7 @@ impl Setting {
             | Setting::HoldLevel(on)
             | Setting::RemoteNbd(on)
             | Setting::TrashGivesWay(on) => if on { "on" } else { "off" }.to_owned(),
-            Setting::RebuildPace(pace) => v1::RebuildPace::from(pace).to_string(),
+            Setting::RebuildPace(pace) => RebuildPace::try_from(pace).unwrap_or_default().to_string(),
             Setting::BlockMap(bytes) => format_bytes(bytes),
         }
     }
@@ -270,7 +156,7 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// Refuses a value with which drives would be full before they raise a warning.
+    /// Refuses an unknown pace, and a value with which drives would be full before they raise a warning.
     pub fn set(&mut self, setting: Setting) -> Result<(), AdminRefusal> {
         let (warn, full) = match setting {
             Setting::WarnPercent(warn) => (warn, self.full_percent),
@@ -292,6 +178,12 @@ impl Settings {
             Setting::HoldLevel(on) => self.hold_level = on,
             Setting::AutoVoters(on) => self.auto_voters = on,
             Setting::OvercommitPercent(n) => self.overcommit_percent = n,
+            Setting::RebuildPace(pace) if !PACES.map(i32::from).contains(&pace) => {
+                return Err(AdminRefusal::BadSwitch {
+                    key: REBUILD_PACE.into(),
+                    value: setting.format_value(),
+                });
+            }
             Setting::RebuildPace(pace) => self.rebuild_pace = pace,
             Setting::TrashGivesWay(on) => self.trash_gives_way = on,
             Setting::BlockMap(bytes) => self.block_map = bytes,
@@ -354,9 +246,52 @@ fn format_bytes(bytes: u64) -> String {
     format!("{}{}", bytes >> (10 * power), ["B", "KiB", "MiB", "GiB"][power as usize])
 }
 
+impl Apply for SettingSet {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let setting = self.setting.ok_or_else(|| invalid("the setting is missing"))?;
+        state.settings.set(setting)?;
+        state.record_change(Change::Settings);
+        state.log_event(
+            at,
+            EventKind::SettingChanged { key: setting.key().into(), value: setting.format_value() },
+        );
+        Ok(AdminResponse::Done)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::limits::{DOWN_OUT_DEFAULT, MAP_BYTES_DEFAULT, NODE_DEAD_TIMEOUT, SCRUB_DEFAULT};
+
+    #[test]
+    fn the_stored_defaults_are_those_that_the_nodes_assume() {
+        let settings = Settings::default();
+        assert_eq!(settings.down_out_ms, DOWN_OUT_DEFAULT.as_millis());
+        assert_eq!(settings.node_dead(), NODE_DEAD_TIMEOUT);
+        assert_eq!(settings.full_percent, u64::from(FULL_PERCENT_DEFAULT));
+        assert_eq!(settings.scrub_ms, SCRUB_DEFAULT.as_millis());
+        assert_eq!(settings.block_map, MAP_BYTES_DEFAULT);
+        for setting in settings.all() {
+            assert_eq!(Setting::parse(setting.key(), &setting.format_value()), Ok(setting));
+        }
+    }
+
+    #[test]
+    fn a_refused_setting_changes_no_row() {
+        let mut state = MetaState::new();
+        let no_pace = Setting::RebuildPace(RebuildPace::Unspecified.into());
+        for setting in [Some(Setting::WarnPercent(99)), Some(Setting::FullPercent(50)), Some(no_pace), None] {
+            assert!(SettingSet { setting }.apply(&mut state, 0).is_err(), "{setting:?}");
+            assert!(state.take_changes().is_empty(), "{setting:?}");
+        }
+    }
 
     #[test]
     fn durations_are_parsed_and_formatted() {
@@ -373,7 +308,7 @@ mod tests {
 
     #[test]
     fn the_rebuild_pace_is_one_of_three_words() {
-        for setting in RebuildPace::ALL.map(Setting::RebuildPace) {
+        for setting in PACES.map(|pace| Setting::RebuildPace(pace.into())) {
             assert_eq!(Setting::parse(setting.key(), &setting.format_value()), Ok(setting));
         }
         let remedy = Setting::parse("rebuild_pace", "on").unwrap_err().failure().fix;

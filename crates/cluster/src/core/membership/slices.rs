@@ -7,6 +7,7 @@
 use crate::state::MetaState;
 use proto::DriveId;
 use proto::limits::SLICES_MAX;
+use schema::v1;
 
 impl MetaState {
     /// Returns the drive of which `id` is a slice, or else `id`.
@@ -38,4 +39,37 @@ impl MetaState {
         let is_faulty = |slice| self.drives[&slice].down.is_some() || self.drives[&slice].rolled_back;
         self.slices_of(id).any(|slice| slice != id && is_faulty(slice))
     }
+}
+
+/// Merges the faults that have the same reason on the slices of one drive.
+pub(crate) fn merge_faults(state: &MetaState, faults: Vec<v1::Fault>) -> Vec<v1::Fault> {
+    let mut merged: Vec<v1::Fault> = Vec::new();
+    for fault in faults {
+        let drive = state.whole_drive(DriveId(fault.drive)).0;
+        let is_same = |known: &&mut v1::Fault| known.drive == drive && known.reason == fault.reason;
+        match merged.iter_mut().find(is_same).filter(|_| drive != fault.drive) {
+            Some(known) => known.chunks += fault.chunks,
+            None => merged.push(v1::Fault { drive, ..fault }),
+        }
+    }
+    merged
+}
+
+/// Sums the orphans on the slices of each drive. `orphans` must be sorted by drive.
+pub(crate) fn merge_orphans(
+    state: &MetaState,
+    orphans: impl Iterator<Item = v1::Orphans>,
+) -> Vec<v1::Orphans> {
+    let mut merged: Vec<v1::Orphans> = Vec::new();
+    for view in orphans {
+        let drive = state.whole_drive(DriveId(view.drive)).0;
+        match merged.last_mut().filter(|last| last.drive == drive) {
+            Some(last) => {
+                last.to_erase += view.to_erase;
+                last.unknown = last.unknown.saturating_add(view.unknown);
+            }
+            None => merged.push(v1::Orphans { drive, ..view }),
+        }
+    }
+    merged
 }

@@ -3,10 +3,10 @@
 //! A daemon that is down prevents the raise, whatever it last ran. It may be in the middle of a downgrade.
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
 use crate::core::placement::planner::MixedVersions;
 use crate::state::MetaState;
+use crate::stored::LevelRaise;
 use errors::health_codes;
 use proto::Span;
 use proto::compat::Build;
@@ -38,7 +38,7 @@ impl Core {
         let all_up = daemons.iter().all(|daemon| daemon.up);
         let may_rise = state.header().level.is_none_or(|level| level < supported && all_up && !hold);
         if may_rise && state.header().cluster.is_some() {
-            self.propose_internal(ProposalKey::Level, Op::LevelRaise { to: supported });
+            self.propose_internal(ProposalKey::Level, LevelRaise { to: supported }.into());
         }
         let mixed = &mut self.planner.versions;
         mixed.versions = builds().map(|build| build.version.clone()).collect();
@@ -79,18 +79,20 @@ fn daemon(kind: DaemonKind, name: String, up: bool, build: Option<&Build>) -> v1
 mod tests {
     use super::*;
     use crate::core::calls::ids::Token;
-    use crate::core::membership::settings::Setting;
+    use crate::core::commands::op::Op;
     use crate::service::{ServiceEffect, ServiceEvent};
+    use crate::stored::setting_set::Setting;
+    use crate::stored::{ClusterInit, SettingSet};
     use proto::compat::FeatureLevel;
     use schema::refusal::AdminRefusal;
 
     /// Returns the effect of proposing a command of the first level for an administrator at `level`.
     fn propose_at(level: FeatureLevel) -> Option<ServiceEffect> {
-        let op = Op::SettingSet { setting: Setting::RebuildPace(Default::default()) };
+        let op = Op::from(SettingSet { setting: Some(Setting::AutoBalance(false)) });
         let mut state = MetaState::new();
         let mut service = crate::Service::new();
-        let init = Op::ClusterInit { cluster: proto::ClusterId(1), name: "c".into() };
-        for (index, op) in (1..).zip([init, Op::LevelRaise { to: level }]) {
+        let init = Op::from(ClusterInit { cluster: proto::ClusterId(1), name: "c".into() });
+        for (index, op) in (1..).zip([init, LevelRaise { to: level }.into()]) {
             state.apply(
                 proto::LogIndex(index),
                 &crate::core::commands::command::Command {

@@ -4,11 +4,10 @@
 //! both commands, so a node that is downgraded during a raise either prevents the raise or is refused.
 
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
-use crate::core::tables::Key;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
-use proto::NodeId;
+use crate::stored::{LevelRaise, NodeBuild};
 use proto::compat::{Build, FeatureLevel};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -36,25 +35,50 @@ impl MetaState {
         }
         Err(AdminRefusal::IncompatibleBuild { program: program.into(), build: build.clone(), level })
     }
+}
 
-    pub(crate) fn apply_node_build(&mut self, id: NodeId, build: &Build) -> Decision {
-        self.admit_build("blockd", build)?;
+impl Apply for NodeBuild {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
+        let NodeBuild { node: id, ref build } = *self;
+        state.admit_build("blockd", build)?;
         let missing = || AdminRefusal::NotFound { noun: ObjectKind::Node, name: id.to_string() };
-        self.nodes.get_mut(&id).ok_or_else(missing)?.build = Some(build.clone());
-        self.mark_dirty(Key::Node(id));
+        state.nodes.get_mut(&id).ok_or_else(missing)?.build = Some(build.clone());
         Ok(AdminResponse::Done)
     }
 
-    pub(crate) fn apply_level_raise(&mut self, at: u64, to: FeatureLevel) -> bool {
-        let is_allowed = self.header.level.is_none_or(|level| level < to && !self.settings.hold_level);
-        let mut builds = self.nodes.values().filter_map(|node| node.build.as_ref());
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (self.node.to_string(), format!("version={}", self.build.version))
+    }
+}
+
+impl Apply for LevelRaise {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let to = self.to;
+        let is_allowed = state.header.level.is_none_or(|level| level < to && !state.settings.hold_level);
+        let mut builds = state.nodes.values().filter_map(|node| node.build.as_ref());
         if !is_allowed || !builds.all(|build| build.levels.contains(to)) {
             return false;
         }
-        if let Some(from) = self.header.level.replace(to) {
-            self.log_event(at, EventKind::LevelRaised { from, to });
+        if let Some(from) = state.header.level.replace(to) {
+            state.log_event(at, EventKind::LevelRaised { from, to });
         }
-        self.record_change(Change::Settings);
+        state.record_change(Change::Settings);
         true
     }
 }

@@ -1,11 +1,11 @@
 //! Lists the drives that can take replicas, and plans new chunks on them.
 
-use crate::core::branches::rows::Class;
-use crate::core::commands::command::Plan;
 use crate::core::leader::Core;
+use crate::core::placement::plan::Plan;
 use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::pools::speed::Destination;
 use crate::state::MetaState;
+use crate::stored::Class;
 use proto::{DriveId, NodeId};
 use schema::refusal::AdminRefusal;
 
@@ -60,7 +60,7 @@ impl Core {
         destination: &Destination,
     ) -> Result<Plan, AdminRefusal> {
         self.place_new(state, class, chunks, destination, |placer| {
-            placer.plan(class.copies, chunks, 1 << chunk_shift, prefer)
+            placer.plan(class.copies(), chunks, 1 << chunk_shift, prefer)
         })
     }
 }

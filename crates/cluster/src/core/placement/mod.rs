@@ -3,6 +3,7 @@
 mod candidates;
 mod moves;
 pub(crate) mod pacing;
+pub mod plan;
 mod planned;
 pub mod planner;
 pub mod pools;
@@ -10,3 +11,16 @@ pub(crate) mod reservations;
 pub(crate) mod sizes;
 #[cfg(test)]
 mod tests;
+
+use crate::registry::Registry;
+use crate::stored::{Assign, Balance, MoveFinished, MoveJob, Place, Prune};
+
+pub(super) fn register(registry: &mut Registry<()>) {
+    registry.command::<Assign>();
+    registry.command::<Place>();
+    registry.command::<Prune>();
+    registry.command::<Balance>();
+    registry.command::<MoveFinished>();
+    registry.job::<MoveJob>();
+    pools::register(registry);
+}

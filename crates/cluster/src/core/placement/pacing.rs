@@ -8,11 +8,11 @@
 //! Heartbeats drive everything here, and nothing is sent while all chunks are healthy. No safety rule depends on it.
 
 use crate::core::leader::Core;
-use crate::core::membership::settings::RebuildPace;
 use crate::state::MetaState;
 use proto::control::WatchUpdate;
 use proto::control::rebuild::RebuildSchedule;
 use proto::{NodeId, Span, Time};
+use schema::v1::RebuildPace;
 use std::collections::BTreeMap;
 
 /// Long enough to fill and drain the queues of a slow network many times. It does not divide a second, so that the
@@ -29,7 +29,7 @@ const REPEAT_INTERVAL: Span = Span::secs(5);
 fn loss_and_floor(pace: RebuildPace) -> (u32, u8) {
     match pace {
         RebuildPace::Gentle => (10, 5),
-        RebuildPace::Balanced => (27, 20),
+        RebuildPace::Balanced | RebuildPace::Unspecified => (27, 20),
         RebuildPace::Urgent => (60, 50),
     }
 }
@@ -91,14 +91,14 @@ impl Pacing {
 impl Core {
     /// Returns the share of the time in which resyncs copy.
     pub(crate) fn rebuild_share_percent(&self, state: &MetaState) -> u8 {
-        self.pacing.share_percent(state.settings().rebuild_pace)
+        self.pacing.share_percent(state.settings().rebuild_pace())
     }
 
     /// Records the cost in a node's heartbeat, and sends the schedule to the node if it needs one.
     pub(crate) fn pace_rebuilds(&mut self, state: &MetaState, node: NodeId, cost: Option<u16>) {
         self.pacing.record(self.now, node, cost);
         if !state.index().unhealthy.is_empty()
-            && let Some(schedule) = self.pacing.schedule_for(self.now, node, state.settings().rebuild_pace)
+            && let Some(schedule) = self.pacing.schedule_for(self.now, node, state.settings().rebuild_pace())
         {
             self.notify(node, WatchUpdate::RebuildSchedule(schedule));
         }
@@ -108,7 +108,7 @@ impl Core {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::membership::settings::RebuildPace::{Balanced, Gentle, Urgent};
+    use schema::v1::RebuildPace::{Balanced, Gentle, Urgent};
 
     fn at(millis: u64) -> Time {
         Time::ZERO + Span::millis(millis)

@@ -2,26 +2,42 @@
 //!
 //! Each command carries the epoch and the configuration numbers that the planner saw. Outdated items are
 //! skipped. None of these commands adds a member to an in-sync set; only a session can do that, after a
-//! resync. The handlers return whether they changed anything.
+//! resync. Each returns whether it has changed anything.
 
 use crate::core::branches::chunks::Cursor;
-use crate::core::commands::command::{PlaceItem, PruneItem};
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{Assign, Place, Prune};
 use proto::limits::MEMBERS_MAX;
-use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Member, MemberState, NodeId};
+use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Member, MemberState};
 use schema::event::EventKind;
 use std::collections::BTreeMap;
 
-impl MetaState {
-    pub(crate) fn apply_assign(&mut self, branch: BranchId, epoch: Epoch, node: Option<NodeId>) -> bool {
-        let Some(row) = self.branches.get(&branch) else { return false };
-        let known = node.is_none_or(|n| self.nodes.contains_key(&n));
+impl Apply for Assign {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        let Assign { branch, epoch, node } = *self;
+        let Some(row) = state.branches.get(&branch) else { return false };
+        let known = node.is_none_or(|n| state.nodes.contains_key(&n));
         if row.epoch != epoch || row.assigned == node || !known {
             return false;
         }
-        self.set_assigned(branch, node);
+        state.set_assigned(branch, node);
         true
+    }
+}
+
+impl Apply for Place {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
     /// Adds a replica to each chunk, or reassigns an existing member. The effect depends on the target drive:
@@ -31,21 +47,16 @@ impl MetaState {
     /// - It has a stale member: the in-sync member that it replaces becomes `Leaving`.
     /// - It has a `Leaving` member: that member becomes `InSync` again. This is safe because it has all
     ///   writes.
-    pub(crate) fn apply_place(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        epoch: Epoch,
-        items: &[PlaceItem],
-    ) -> bool {
-        let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let Place { branch, epoch, .. } = *self;
+        let Some(copies) = state.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
-        let placement = self.branch_placement(branch);
+        let placement = state.branch_placement(branch);
         let mut cursor = Cursor::default();
-        for item in items {
-            let Some(mut config) = cursor.get(self, branch, item.chunk) else { continue };
-            let usable = self.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired)
-                && (config.member(item.drive).is_some() || self.allows(&placement, item.drive));
+        for item in &self.items {
+            let Some(mut config) = cursor.get(state, branch, item.chunk) else { continue };
+            let usable = state.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired)
+                && (config.member(item.drive).is_some() || state.allows(&placement, item.drive));
             if config.number != item.from
                 || config.number == ConfigNumber(0)
                 || new.contains_key(&item.chunk)
@@ -66,7 +77,7 @@ impl MetaState {
                         .for_each(|m| m.state = MemberState::Leaving);
                     config
                         .members
-                        .push(Member { location: self.new_location(item.drive), state: MemberState::Stale });
+                        .push(Member { location: state.new_location(item.drive), state: MemberState::Stale });
                 }
                 Some(MemberState::Stale) => match config.members.iter_mut().find(replaced) {
                     Some(m) => m.state = MemberState::Leaving,
@@ -91,10 +102,18 @@ impl MetaState {
         }
         let placed = u32::try_from(new.len()).expect("chunk indexes are 32 bits");
         if placed > 0 {
-            let name = self.branch_name(branch);
-            self.log_event(at, EventKind::Replacing { name, chunks: placed });
+            let name = state.branch_name(branch);
+            state.log_event(at, EventKind::Replacing { name, chunks: placed });
         }
-        self.commit_configurations(at, branch, &new)
+        state.commit_configurations(at, branch, &new)
+    }
+}
+
+impl Apply for Prune {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
     /// Removes surplus members. An in-sync or leaving member is removed only if `copies` others are `InSync`.
@@ -102,18 +121,13 @@ impl MetaState {
     ///
     /// An `InSync` member only becomes `Leaving`. The session removes it, because only the session knows
     /// whether the other replicas still respond and have all the data.
-    pub(crate) fn apply_prune(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        epoch: Epoch,
-        items: &[PruneItem],
-    ) -> bool {
-        let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let Prune { branch, epoch, .. } = *self;
+        let Some(copies) = state.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut cursor = Cursor::default();
-        for item in items {
-            let Some(mut config) = cursor.get(self, branch, item.chunk) else { continue };
+        for item in &self.items {
+            let Some(mut config) = cursor.get(state, branch, item.chunk) else { continue };
             if config.number != item.from || config.number == ConfigNumber(0) || new.contains_key(&item.chunk)
             {
                 continue;
@@ -121,9 +135,9 @@ impl MetaState {
             let Some(i) = config.members.iter().position(|m| m.location.drive == item.drive) else {
                 continue;
             };
-            let state = config.members[i].state;
-            let needed = if state == MemberState::Stale { 1 } else { usize::from(copies) };
-            if state == MemberState::InSync {
+            let before = config.members[i].state;
+            let needed = if before == MemberState::Stale { 1 } else { usize::from(copies) };
+            if before == MemberState::InSync {
                 config.members[i].state = MemberState::Leaving;
             } else {
                 config.members.remove(i);
@@ -135,13 +149,15 @@ impl MetaState {
             config.number = config.number.next();
             new.insert(item.chunk, config);
         }
-        self.commit_configurations(at, branch, &new)
+        state.commit_configurations(at, branch, &new)
     }
+}
 
+impl MetaState {
     /// Returns the branch's number of copies if it has a session with this epoch.
     fn copies_if_current(&self, branch: BranchId, epoch: Epoch) -> Option<u8> {
         let row = self.branches.get(&branch)?;
-        (row.epoch == epoch && row.session.is_some()).then_some(row.class.copies)
+        (row.epoch == epoch && row.session.is_some()).then_some(row.class.copies())
     }
 
     fn commit_configurations(

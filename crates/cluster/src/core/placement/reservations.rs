@@ -13,16 +13,16 @@
 
 use crate::core::calls::ids::Token;
 use crate::core::commands::total;
-use crate::core::jobs::rows::JobKind;
 use crate::core::leader::Core;
-use crate::core::placement::pools::Placement;
 use crate::core::placement::sizes::share;
 use crate::state::MetaState;
+use crate::stored::move_job::MoveKind;
 use errors::{ErrorCode, Failure};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::text::format_size;
 use proto::{BranchId, DriveId, JobId, Span, Time, VolumeId};
 use schema::refusal::AdminRefusal;
+use schema::rows::Placement;
 use std::collections::BTreeMap;
 
 /// The part of a drive below `full_percent` that jobs leave to guests.
@@ -143,8 +143,8 @@ impl Core {
             .keys()
             .map(|&drive| (drive, self.granted_except(state, drive, Some(holder))))
             .collect();
-        for kind in state.index().moves.iter().map(|job| state.jobs()[job].kind) {
-            let JobKind::MoveVolume { volume } = kind else { continue };
+        for kind in state.index().moves.values().copied() {
+            let MoveKind::MoveVolume(volume) = kind else { continue };
             let drives = targets(state, &state.placement(volume));
             let free = total(drives.iter().map(|drive| self.below_ceiling(state, *drive)));
             let bytes = self.bytes_to_relocate(state, kind);
@@ -262,7 +262,7 @@ impl Core {
         copies: u64,
     ) -> Result<(), AdminRefusal> {
         let branch = state.volumes()[&volume].branch;
-        let added = copies.saturating_sub(state.branches()[&branch].class.copies.into());
+        let added = copies.saturating_sub(state.branches()[&branch].class.copies().into());
         if added == 0 {
             return Ok(());
         }

@@ -1,13 +1,16 @@
 //! Estimates the sizes of replicas from the drives' reports, and checks that the replicas of a move would fit.
 
-use crate::core::commands::command::Op;
 use crate::core::commands::total;
-use crate::core::jobs::rows::JobKind;
 use crate::core::leader::Core;
-use crate::core::placement::pools::{FailureDomain, Placement, PoolOp, PoolRefusal};
+use crate::core::placement::pools::PoolRefusal;
 use crate::state::MetaState;
+use crate::stored::VolumeMove;
+use crate::stored::move_job::MoveKind;
+use proto::protobuf::Sorted;
 use proto::{BranchId, DriveId, VolumeId};
 use schema::refusal::AdminRefusal;
+use schema::rows::Placement;
+use schema::v1::FailureDomain;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns `bytes * part / whole`.
@@ -26,17 +29,17 @@ impl Core {
         domain: Option<FailureDomain>,
         zones: Option<BTreeSet<String>>,
         used: Option<u64>,
-    ) -> Result<Op, AdminRefusal> {
+    ) -> Result<VolumeMove, AdminRefusal> {
         let old = state.placement(volume);
         let to = Placement {
             pool: pool.unwrap_or(old.pool),
-            domain: domain.unwrap_or(old.domain),
-            zones: zones.unwrap_or(old.zones),
+            domain: domain.map_or(old.domain, i32::from),
+            zones: zones.map_or(old.zones, Sorted),
         };
         // An unknown pool or zone must not be reported as a lack of space.
         state.check_move(volume, &to)?;
         self.check_move_capacity(state, volume, &to, used)?;
-        Ok(Op::Pools(PoolOp::Move { volume, to }))
+        Ok(VolumeMove { volume, to })
     }
 
     /// Checks that the volume fits into the placement, beside the volumes that are already moving to its pool. `used`
@@ -53,9 +56,9 @@ impl Core {
         }
         let one_copy = used.unwrap_or_else(|| self.estimate_copy(state, volume));
         let need = bytes_misplaced(state, volume, to, one_copy);
-        let kinds = state.index().moves.iter().map(|job| state.jobs()[job].kind);
+        let kinds = state.index().moves.values().copied();
         let arriving = kinds.filter(
-            |kind| matches!(kind, JobKind::MoveVolume { volume } if state.placement(*volume).pool == to.pool),
+            |kind| matches!(kind, MoveKind::MoveVolume(volume) if state.placement(*volume).pool == to.pool),
         );
         let promised = total(arriving.map(|kind| self.bytes_to_relocate(state, kind)));
         self.check_fits(state, to, &BTreeSet::new(), (need, one_copy), promised)
@@ -128,18 +131,18 @@ impl Core {
         let of_branch = |branch| {
             let drives = state.drives_of(branch).into_iter();
             let raw = total(drives.map(|(drive, _)| self.estimate_on(state, drive, branch)));
-            raw / u64::from(state.branches()[&branch].class.copies)
+            raw / u64::from(state.branches()[&branch].class.copies())
         };
         total(state.branches_of(volume).map(of_branch))
     }
 
     /// Estimates the bytes that a volume's move or a pool change has yet to copy. Other jobs have none.
-    pub(crate) fn bytes_to_relocate(&self, state: &MetaState, kind: JobKind) -> u64 {
+    pub(crate) fn bytes_to_relocate(&self, state: &MetaState, kind: MoveKind) -> u64 {
         match kind {
-            JobKind::MoveVolume { volume } => {
+            MoveKind::MoveVolume(volume) => {
                 bytes_misplaced(state, volume, &state.placement(volume), self.estimate_copy(state, volume))
             }
-            JobKind::PoolChange => total(state.clearing_drives().flat_map(|drive| {
+            MoveKind::PoolChange(()) => total(state.clearing_drives().flat_map(|drive| {
                 state.foreign_branches(drive).map(move |(branch, _)| self.estimate_on(state, drive, branch))
             })),
             _ => 0,

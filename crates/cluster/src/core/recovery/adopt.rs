@@ -5,17 +5,17 @@
 
 use super::reconstruct::{Blocker, Reconstructed};
 use crate::core::branches::chunks::Chunks;
-use crate::core::branches::rows::{Branch, Class, Phase, Volume};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{Adopt, Branch, Class, Discard, Phase, Volume};
 use proto::limits::COPIES_MAX;
 use proto::{BranchId, Epoch, Generation, Level, ReplicaLocation, VolumeId, VolumeLabel};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1;
 
 /// The branches that must be adopted together: the requested one, and the ancestors that rollbacks replaced.
 struct Adoption {
@@ -26,30 +26,6 @@ struct Adoption {
 }
 
 impl MetaState {
-    /// Adopts a found branch for an administrator. Without `name`, it gets the label recorded on the drives.
-    pub(super) fn apply_adopt(&mut self, at: u64, branch: BranchId, name: Option<&String>) -> Decision {
-        let adoption = self.adoption(branch)?;
-        let label = match name {
-            Some(name) => {
-                VolumeLabel { name: name.clone(), in_trash: false, as_of: self.list_index(), key: None }
-            }
-            None => adoption.new[0].1.label.clone(),
-        };
-        let replaced = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume);
-        let holder = self.index.volume_names.get(&label.name).copied();
-        if !label.in_trash && holder.is_some() && holder != replaced {
-            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: label.name });
-        }
-        if name.is_some() && replaced.is_some() && holder != replaced {
-            // The known volume cannot keep its name beside the new one, because its contents are gone.
-            let reason =
-                "this branch is the result of a rollback and must be adopted under its volume's name"
-                    .to_owned();
-            return Err(AdminRefusal::Frozen { name: label.name, reason });
-        }
-        self.adopt(at, adoption, &label)
-    }
-
     fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> Decision {
         check_volume_name(&label.name)?;
         let branch = adoption.new[0].0;
@@ -67,7 +43,7 @@ impl MetaState {
         }
         self.correct_label(branch, &recorded);
         self.log_event(at, EventKind::Adopted { name: self.branch_name(branch), branch });
-        Ok(AdminResponse::VolumeCreated { volume })
+        Ok(AdminResponse::of(&v1::VolumeCreated { id: volume.0 }))
     }
 
     /// Reconstructs the branch and the ancestors that must be adopted with it, or explains why that is not
@@ -139,10 +115,10 @@ impl MetaState {
             None => (None, false),
         };
         let new = Branch::new(volume, found.geometry, class, Epoch(0));
-        let row = Branch { parent: level, parent_linked, phase: Phase::Ready, clean: false, ..new };
+        let row = Branch { parent: level, parent_linked, phase: Phase::Ready.into(), clean: false, ..new };
         self.branches.insert(branch, row);
         self.bind_key(branch, found.label.key);
-        self.chunks.insert(branch, Chunks::new(class.copies));
+        self.chunks.insert(branch, Chunks::new(class.copies()));
         self.index.branches.insert((volume, branch));
         if let Some(level) = level.filter(|_| parent_linked) {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
@@ -168,10 +144,9 @@ impl MetaState {
         // Only the backup knows the size of a snapshot, and the parent may have shrunk since. Otherwise
         // assume the largest possible size; blocks that never existed read as zeroes.
         let max_size = size.min(u64::from(self.chunks[&parent].count()) * row.geometry.chunk_bytes());
-        let restored = self.recovery.as_ref().map_or(0, |r| r.restored_ms);
+        let restored = self.recovery().map_or(0, |r| r.restored_ms);
         let known = self.snapshots.get(&(parent, generation)).filter(|s| s.created_ms < restored);
         let size = known.map_or(max_size, |s| s.size);
-        self.mark_dirty(Key::Branch(parent));
         (Some(Level { branch: parent, generation, size }), true)
     }
 
@@ -189,7 +164,7 @@ impl MetaState {
     /// Adopts a found branch and its forks as soon as they are complete, if the metadata is being rebuilt
     /// from the drives alone.
     pub(super) fn auto_adopt(&mut self, at: u64, branch: BranchId) {
-        if !self.recovery.as_ref().is_some_and(|r| r.from_drives) {
+        if !self.recovery().is_some_and(|r| r.from_drives) {
             return;
         }
         let mut next = vec![branch];
@@ -205,22 +180,6 @@ impl MetaState {
         }
     }
 
-    /// Erases the replicas of a found branch, or the leftover replicas of a known branch.
-    pub(super) fn apply_discard(&mut self, at: u64, branch: BranchId) -> Decision {
-        self.check_not_frozen(branch)?;
-        let clones = self.found_clones(branch, None);
-        if !clones.is_empty() {
-            return Err(AdminRefusal::HasClones { name: branch.to_string(), clones });
-        }
-        let name = self.found_label(branch).map(|label| label.name.clone());
-        let Some(name) = name else {
-            return Err(AdminRefusal::NotFound { noun: ObjectKind::Found, name: branch.to_string() });
-        };
-        self.discard_found(branch);
-        self.log_event(at, EventKind::Discarded { name, branch });
-        Ok(AdminResponse::Done)
-    }
-
     /// Queues all found replicas of the branch for deletion.
     pub(crate) fn discard_found(&mut self, branch: BranchId) {
         let rows: Vec<_> = self.found_of(branch).map(|(d, f)| (d, f.clone())).collect();
@@ -230,8 +189,65 @@ impl MetaState {
                 self.discard(branch, r.chunk, ReplicaLocation { node, drive, incarnation: r.incarnation });
             }
             self.found.remove(&(branch, drive));
-            self.mark_dirty(Key::Found(branch, drive));
             self.record_change(Change::Garbage(drive));
         }
+    }
+}
+
+impl Apply for Adopt {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Adopts a found branch for an administrator. Without `name`, it gets the label recorded on the drives.
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let Adopt { branch, ref name } = *self;
+        let adoption = state.adoption(branch)?;
+        let label = match name {
+            Some(name) => {
+                VolumeLabel { name: name.clone(), in_trash: false, as_of: state.list_index(), key: None }
+            }
+            None => adoption.new[0].1.label.clone(),
+        };
+        let replaced = adoption.replaced.as_ref().map(|(b, _)| state.branches[b].volume);
+        let holder = state.index.volume_names.get(&label.name).copied();
+        if !label.in_trash && holder.is_some() && holder != replaced {
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: label.name });
+        }
+        if name.is_some() && replaced.is_some() && holder != replaced {
+            // The known volume cannot keep its name beside the new one, because its contents are gone.
+            let reason =
+                "this branch is the result of a rollback and must be adopted under its volume's name"
+                    .to_owned();
+            return Err(AdminRefusal::Frozen { name: label.name, reason });
+        }
+        state.adopt(at, adoption, &label)
+    }
+}
+
+impl Apply for Discard {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Erases the replicas of a found branch, or the leftover replicas of a known branch.
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let branch = self.branch;
+        state.check_not_frozen(branch)?;
+        let clones = state.found_clones(branch, None);
+        if !clones.is_empty() {
+            return Err(AdminRefusal::HasClones { name: branch.to_string(), clones });
+        }
+        let name = state.found_label(branch).map(|label| label.name.clone());
+        let Some(name) = name else {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Found, name: branch.to_string() });
+        };
+        state.discard_found(branch);
+        state.log_event(at, EventKind::Discarded { name, branch });
+        Ok(AdminResponse::Done)
     }
 }

@@ -3,8 +3,8 @@
 use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
-use crate::core::commands::command::Op;
 use crate::registry::{Context, Registry, View};
+use crate::stored::{Adopt, Discard, DriveLost, StaleAccept};
 use proto::{BranchId, DriveId};
 use schema::{rpc, v1};
 
@@ -29,7 +29,7 @@ fn adopt(
     _: &Call,
     request: v1::AdoptVolumeRequest,
 ) -> Result<Reply<v1::VolumeCreated>> {
-    Ok(Reply::Propose(Op::Adopt { branch: BranchId(request.branch), name: non_empty(request.name) }))
+    Ok(Reply::propose(Adopt { branch: BranchId(request.branch), name: non_empty(request.name) }))
 }
 
 fn discard(
@@ -38,7 +38,7 @@ fn discard(
     _: &Call,
     request: v1::DiscardFoundRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::Discard { branch: BranchId(request.branch) }))
+    Ok(Reply::propose(Discard { branch: BranchId(request.branch) }))
 }
 
 fn lose_drive(
@@ -47,7 +47,7 @@ fn lose_drive(
     _: &Call,
     request: v1::LoseDriveRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::DriveLost { drive: DriveId(request.drive) }))
+    Ok(Reply::propose(DriveLost { drive: DriveId(request.drive) }))
 }
 
 fn accept_loss(
@@ -76,7 +76,7 @@ fn accept_stale(
     request: v1::AcceptStaleRequest,
 ) -> Result<Reply<v1::Done>> {
     let volume = cx.core.volume_with_lost_replicas(cx.state, request.name)?;
-    Ok(Reply::Propose(Op::StaleAccept { volume, fingerprint: request.fingerprint, reason: request.reason }))
+    Ok(Reply::propose(StaleAccept { volume, fingerprint: request.fingerprint, reason: request.reason }))
 }
 
 fn verify(

@@ -6,117 +6,102 @@
 use super::reconstruct::{Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
 use crate::core::branches::chunks::{Chunks, Cursor};
-use crate::core::branches::rows::{Phase, Snapshot, SnapshotState};
-use crate::core::commands::answer::{AdminResponse, Response};
-use crate::core::commands::command::Op;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
-use crate::core::membership::nodes::confirm_mounts;
-use crate::core::membership::rows::Node;
-use crate::core::tables::Key;
+use crate::core::membership::drives::confirm_mounts;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{
+    Down, DriveLost, Inventory, InventoryParts, Node, NodeAdded, NodeRejoin, Phase, Snapshot, SnapshotState,
+};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::inventory::BranchInventory;
 use proto::limits::{COPIES_MAX, LINEAGE_BITS};
 use proto::{
-    BranchId, ConfigNumber, Configuration, DriveId, Epoch, Generation, MemberState, MountId, NodeId,
-    ProcessNumber, Relink,
+    BranchId, ConfigNumber, Configuration, DriveId, Epoch, Generation, MemberState, NodeId, Relink,
+    SnapshotId, SortedSet,
 };
-use schema::event::{DownCause, EventKind};
+use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::rows::DownCause;
+use schema::v1::SnapshotPurpose;
 use std::collections::BTreeSet;
 
-impl MetaState {
-    pub(crate) fn dispatch_recovery(&mut self, at: u64, op: &Op) -> Response {
-        Response::Admin(match op {
-            Op::Inventory { node, drive, from, mounts, part, parts, branches } => {
-                let part = (*part, *parts);
-                if *from < self.first_epoch() {
-                    // The drive was fenced with an older lineage, so it may since have accepted sessions from
-                    // the lost metad group. The leader will request its inventory again.
-                    return Response::Node(MetaResponse::Ok);
-                }
-                return Response::Node(self.apply_inventory(at, (*node, *drive), mounts, part, branches));
-            }
-            Op::Adopt { branch, name } => self.apply_adopt(at, *branch, name.as_ref()),
-            Op::Discard { branch } => self.apply_discard(at, *branch),
-            Op::DriveLost { drive } => self.apply_drive_lost(at, *drive),
-            Op::NodeRejoin { node, name, zone, address, identity, process } => {
-                self.apply_node_return(at, *node, name, (zone, address), *identity, *process)
-            }
-            _ => unreachable!("the caller matched the variant"),
-        })
+impl Apply for Inventory {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
-    /// Applies one part of a drive's inventory.
-    fn apply_inventory(
-        &mut self,
-        at: u64,
-        (node, drive): (NodeId, DriveId),
-        mounts: &[MountId],
-        (part, parts): (u32, u32),
-        branches: &[BranchInventory],
-    ) -> MetaResponse {
-        let known = self.drives.get(&drive).is_some_and(|d| d.node == node);
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        let Inventory { node, drive, from, ref mounts, part, parts, ref branches } = *self;
+        if from < state.first_epoch() {
+            // The drive was fenced with an older lineage, so it may since have accepted sessions from
+            // the lost metad group. The leader will request its inventory again.
+            return MetaResponse::Ok;
+        }
+        let known = state.drives.get(&drive).is_some_and(|d| d.node == node);
         let Some(latest_mount) = mounts.last().copied().filter(|_| known) else {
             return MetaResponse::Refused(MetaRefusal::UnknownDrive);
         };
-        let row = &self.drives[&drive];
+        let row = &state.drives[&drive];
         if !row.rolled_back && row.mounts.last().is_some_and(|last| !mounts.contains(last)) {
             // This is a delayed message from an earlier mount.
             return MetaResponse::Ok;
         }
-        let Some(r) = self.recovery.as_mut().filter(|r| !r.reported.contains(&drive)) else {
+        let Some(r) = state.recovery_mut().filter(|r| !r.reported.contains(&drive)) else {
             return MetaResponse::Ok;
         };
-        let (mount, received) = r.parts.entry(drive).or_insert_with(|| (latest_mount, BTreeSet::new()));
+        let nothing_yet = InventoryParts { mount: latest_mount, received: SortedSet::new() };
+        let InventoryParts { mount, received } = r.parts.entry(drive.0).or_insert(nothing_yet);
         let restarted = *mount != latest_mount;
         if restarted {
             // The drive was remounted, and its inventory starts over.
             *mount = latest_mount;
-            *received = BTreeSet::new();
+            *received = SortedSet::new();
         }
         if part >= parts || !received.insert(part) {
             return MetaResponse::Ok;
         }
         let all = received.len() == parts as usize;
         if all {
-            r.parts.remove(&drive);
+            r.parts.remove(&drive.0);
             r.reported.insert(drive);
             r.lost_drives.remove(&drive);
         }
-        self.mark_dirty(Key::Recovery);
         if restarted {
-            self.forget_found(drive);
+            state.forget_found(drive);
         }
         for reported in branches {
-            if self.note_found(drive, reported) && self.advance_past(reported) {
-                self.reset_inventories();
+            if state.note_found(drive, reported) && state.advance_past(reported) {
+                state.reset_inventories();
                 return MetaResponse::Ok;
             }
         }
         if all {
-            let row = self.drives.get_mut(&drive).expect("looked up above");
+            let row = state.drives.get_mut(&drive).expect("looked up above");
             if row.mounts.is_empty() {
                 // The drive was mounted before the restore, so it will not ask for confirmation separately.
                 confirm_mounts(row, mounts);
             }
-            self.mark_dirty(Key::Drive(drive));
-            self.record_change(Change::Nodes);
-            self.on_inventory_complete(at, drive);
+            state.record_change(Change::Nodes);
+            state.on_inventory_complete(at, drive);
         }
         MetaResponse::Ok
     }
+}
 
+impl MetaState {
     /// Stores the reported replicas of one branch. Returns false if all of them are already queued for
     /// deletion.
     fn note_found(&mut self, drive: DriveId, reported: &BranchInventory) -> bool {
         let key = (reported.branch, drive);
         // Replicas that are queued for deletion do not count as found.
-        while self.apply_sweep(reported.branch) {}
+        while self.sweep(reported.branch) {}
         let pages = self.garbage.range((drive, reported.branch, 0)..=(drive, reported.branch, u32::MAX));
-        let discarded: BTreeSet<_> = pages.flat_map(|(_, page)| page.iter().copied()).collect();
+        let discarded: BTreeSet<_> = pages.flat_map(|(_, page)| page.iter()).collect();
         let mut reported = reported.clone();
         reported.replicas.retain(|r| !discarded.contains(&(r.chunk, r.incarnation)));
         if reported.replicas.is_empty() && !discarded.is_empty() {
@@ -131,7 +116,6 @@ impl MetaState {
                 row.replicas.dedup_by_key(|r| r.chunk);
             }
         }
-        self.mark_dirty(Key::Found(key.0, drive));
         true
     }
 
@@ -142,20 +126,20 @@ impl MetaState {
     /// clocks were wrong.
     fn advance_past(&mut self, reported: &BranchInventory) -> bool {
         let placed = reported.replicas.iter().map(|r| r.incarnation.0).max().unwrap_or(0);
-        let head = &mut self.header;
-        if let Some(lost) = self.recovery.as_mut().and_then(|r| r.lost_ids.last_mut())
+        let head = &mut *self.header;
+        if let Some(lost) = self.recovery.get_mut(&()).and_then(|r| r.lost_ids.last_mut())
             && (reported.branch.0 > head.last_branch || placed > head.last_incarnation)
         {
             head.last_branch = head.last_branch.max(reported.branch.0);
             head.last_incarnation = head.last_incarnation.max(placed);
-            lost.branches.1 = lost.branches.1.max(reported.branch.0);
-            lost.incarnations.1 = lost.incarnations.1.max(placed);
+            lost.branches.last = lost.branches.last.max(reported.branch.0);
+            lost.incarnations.last = lost.incarnations.last.max(placed);
         }
         if !self.is_withheld(reported.branch) {
             return false;
         }
-        let list = u8::try_from(reported.retention.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
-        let found = u8::try_from(lineage(reported.epoch)).expect("a few bits").max(list);
+        let list = u32::try_from(reported.retention.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
+        let found = lineage(reported.epoch).max(list);
         let before = self.header.lineage;
         if found >= before {
             self.header.lineage = (found + 1).min(LINEAGE_MAX);
@@ -212,9 +196,9 @@ impl MetaState {
             let new = found.chunks.get(chunk.0 as usize).cloned().unwrap_or_default();
             self.note_staleness(None, (branch, chunk), &c, &new);
         }
-        let mut chunks = Chunks::new(self.branches[&branch].class.copies);
+        let mut chunks = Chunks::new(self.branches[&branch].class.copies());
         for page in chunks.append(&found.chunks) {
-            self.mark_dirty(Key::Chunks(branch, page));
+            self.changed_pages.insert((branch, page));
         }
         self.index.remove_chunks(branch);
         self.index.add_chunks(branch, chunks.layouts());
@@ -226,21 +210,19 @@ impl MetaState {
         if found.epoch > row.epoch {
             // The guests between the backup and the last epoch are unknown, so only the holder of the last
             // epoch may resume.
-            row.guests = [Some((found.holder, found.epoch)), Some((NodeId(0), found.epoch))];
+            row.set_guests([Some((found.holder, found.epoch)), Some((NodeId(0), found.epoch))]);
         }
         let uncreated = found.chunks.iter().any(|c| c.number == ConfigNumber(0));
-        let phase = if uncreated { row.phase } else { Phase::Ready };
+        let phase = if uncreated { row.phase() } else { Phase::Ready };
         row.epoch = epoch;
         row.geometry = found.geometry;
-        row.phase = phase;
+        row.set_phase(phase);
         row.clean = false;
         row.generation = row.generation.max(found.generation);
         row.unsealed = row.unsealed.max(found.list.first_unsealed);
         let volume = row.volume;
         self.restart_age(volume);
         self.frozen.remove(&branch);
-        self.mark_dirty(Key::Frozen(branch));
-        self.mark_dirty(Key::Branch(branch));
         self.install_snapshots(at, branch, &found);
         found.relink.into_iter().for_each(|relink| self.install_relink(branch, relink));
         self.drop_found_members(branch);
@@ -258,7 +240,7 @@ impl MetaState {
         let staying = |c: &Configuration| c.members.iter().filter(|m| m.state == MemberState::InSync).count();
         let found = chunks.iter().map(staying).max().and_then(|n| u8::try_from(n).ok());
         let class = self.branches[&branch].class;
-        if let Some(copies) = found.map(|n| n.min(COPIES_MAX)).filter(|n| *n > class.copies) {
+        if let Some(copies) = found.map(|n| n.min(COPIES_MAX)).filter(|n| *n > class.copies()) {
             self.set_class(branch, class.adjusted_to(copies));
         }
     }
@@ -276,7 +258,6 @@ impl MetaState {
         for layer in levels.into_iter().map(|level| level.branch) {
             let unused = !self.is_named(layer) && self.retained(layer).is_empty();
             if unused && self.found_of(layer).next().is_none() && self.frozen.remove(&layer).is_some() {
-                self.mark_dirty(Key::Frozen(layer));
                 self.erase_if_unreferenced(layer);
             }
         }
@@ -301,7 +282,7 @@ impl MetaState {
     /// Applies the snapshot creations and deletions since the backup, according to the newest retention list.
     /// New snapshots get generated names, because drives do not store snapshot names.
     fn install_snapshots(&mut self, at: u64, branch: BranchId, found: &Reconstructed) {
-        let known = self.recovery.as_ref().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
+        let known = self.recovery().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
         if found.list.index <= known {
             return;
         }
@@ -327,33 +308,30 @@ impl MetaState {
             let snapshot = Snapshot {
                 volume,
                 name,
-                id,
+                id: SnapshotId(id),
                 size: found.view_size,
-                state: SnapshotState::Sealed,
+                state: SnapshotState::Sealed.into(),
                 group: None,
                 labels: std::collections::BTreeMap::new(),
                 protect_until_ms: 0,
                 protect_until_uptime_ms: 0,
                 created_ms: at,
-                hidden: false,
+                purpose: SnapshotPurpose::Manual.into(),
                 policy: None,
                 sealed_in: Epoch::default(),
                 rewind: None,
             };
             self.index.add_snapshot(key, &snapshot);
             self.snapshots.insert(key, snapshot);
-            self.mark_dirty(Key::Snapshot(branch, generation));
         }
     }
 
     /// Drops the found replicas that are now members of a configuration. The remainder are leftovers.
     fn drop_found_members(&mut self, branch: BranchId) {
         let drives: Vec<DriveId> = self.found_of(branch).map(|(d, _)| d).collect();
-        let mut changed = Vec::new();
         let chunks = &self.chunks[&branch];
         for drive in drives {
             let row = self.found.get_mut(&(branch, drive)).expect("listed above");
-            let before = row.replicas.len();
             let mut cursor = Cursor::default();
             row.replicas.retain(|r| {
                 let matches =
@@ -362,20 +340,25 @@ impl MetaState {
             });
             if row.replicas.is_empty() {
                 self.found.remove(&(branch, drive));
-            } else if row.replicas.len() == before {
-                continue;
             }
-            changed.push(Key::Found(branch, drive));
         }
-        changed.into_iter().for_each(|key| self.mark_dirty(key));
+    }
+}
+
+impl Apply for DriveLost {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
     /// Declares a drive permanently lost, and retries the branches that waited for it.
-    fn apply_drive_lost(&mut self, at: u64, drive: DriveId) -> Decision {
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let drive = self.drive;
         let named = |b: &BranchInventory| b.replicas.iter().any(|r| r.configuration.member(drive).is_some());
-        let known = self.drives.contains_key(&drive) || self.found.values().any(named);
-        let slices = BTreeSet::from_iter(self.slices_of(drive).chain([drive]));
-        let Some(r) = self.recovery.as_mut().filter(|_| known) else {
+        let known = state.drives.contains_key(&drive) || state.found.values().any(named);
+        let slices = BTreeSet::from_iter(state.slices_of(drive).chain([drive]));
+        let Some(r) = state.recovery_mut().filter(|_| known) else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
         };
         // This is allowed even if the drive has reported: a rolled-back drive reports without the expected
@@ -384,31 +367,31 @@ impl MetaState {
             return Ok(AdminResponse::Done);
         }
         r.lost_drives.extend(slices);
-        self.mark_dirty(Key::Recovery);
-        self.log_event(at, EventKind::DriveLost { drive });
-        let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();
-        frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
-        let unknown: BTreeSet<BranchId> = self.found.keys().map(|(b, _)| *b).collect();
-        unknown.into_iter().for_each(|b| self.auto_adopt(at, b));
+        state.log_event(at, EventKind::DriveLost { drive });
+        let frozen: Vec<BranchId> = state.frozen.keys().copied().collect();
+        frozen.into_iter().for_each(|b| state.try_unfreeze(at, b));
+        let unknown: BTreeSet<BranchId> = state.found.keys().map(|(b, _)| *b).collect();
+        unknown.into_iter().for_each(|b| state.auto_adopt(at, b));
         Ok(AdminResponse::Done)
+    }
+}
+
+impl Apply for NodeRejoin {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
     /// Re-adds a node that joined after the backup, under the ID that its drives record.
-    fn apply_node_return(
-        &mut self,
-        at: u64,
-        id: NodeId,
-        name: &str,
-        (zone, address): (&str, &str),
-        identity: u128,
-        process: ProcessNumber,
-    ) -> Decision {
-        let cluster = self.header.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let NodeRejoin { node: id, ref name, ref zone, ref address, identity, process } = *self;
+        let cluster = state.header.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
         check_name(name)?;
-        if self.nodes.contains_key(&id) || !self.is_lost_node_id(id) {
+        if state.nodes.contains_key(&id) || !state.is_lost_node_id(id) {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: id.to_string() });
         }
-        let taken = self.index.node_names.contains_key(name);
+        let taken = state.index.node_names.contains_key(name);
         let name = if taken { format!("{name}-{id}") } else { name.to_owned() };
         check_name(&name)?;
         let node = Node {
@@ -417,22 +400,25 @@ impl MetaState {
             address: address.to_owned(),
             identity,
             process,
-            down: Some((at, DownCause::NoHeartbeat)),
-            down_uptime_ms: self.uptime_ms(),
+            down: Some(Down::since(at, DownCause::NoHeartbeat)),
+            down_uptime_ms: state.uptime_ms(),
             stopped: None,
             changes: 0,
             drain: false,
             added_ms: at,
-            up_uptime_ms: self.uptime_ms(),
+            up_uptime_ms: state.uptime_ms(),
             flap_count: 0,
             maintenance_ms: None,
             build: None,
         };
-        self.nodes.insert(id, node);
-        self.index.node_names.insert(name.clone(), id);
-        self.mark_dirty(Key::Node(id));
-        self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::NodeAdded { name });
-        Ok(AdminResponse::NodeAdded { node: id, cluster })
+        state.nodes.insert(id, node);
+        state.index.node_names.insert(name.clone(), id);
+        state.record_change(Change::Nodes);
+        state.log_event(at, EventKind::NodeAdded { name });
+        Ok(AdminResponse::of(&NodeAdded { node: id, cluster }))
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (self.name.clone(), format!("zone={} address={}", self.zone, self.address))
     }
 }

@@ -5,11 +5,10 @@
 //! backup. If a drive missed a change and two volumes claim one name, the newer claim wins, whichever is
 //! reported first, and the other volume gets its branch ID as a suffix.
 
-use crate::core::branches::rows::{Trashed, Volume};
 use crate::core::commands::validate::check_volume_name;
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{Trashed, Volume};
 use proto::limits::NAME_MAX;
 use proto::{BranchId, CommitIndex, VolumeId, VolumeLabel};
 use schema::event::EventKind;
@@ -21,8 +20,8 @@ const RETENTION_MIN_MS: u64 = 30 * 86_400_000;
 impl MetaState {
     /// Records that an administrator has renamed, deleted or restored a volume, and notifies its drives.
     pub(crate) fn label_changed(&mut self, volume: VolumeId, branch: BranchId) {
-        if self.recovery.as_mut().is_some_and(|r| r.labels_as_of.remove(&volume).is_some()) {
-            self.mark_dirty(Key::Recovery);
+        if let Some(recovery) = self.recovery_mut() {
+            recovery.labels_as_of.remove(&volume.0);
         }
         self.queue_retention_lists(branch);
     }
@@ -34,7 +33,7 @@ impl MetaState {
 
     /// Returns whether a label from `as_of` is newer than the volume's current one.
     fn is_newer_than_label(&self, as_of: CommitIndex, volume: VolumeId) -> bool {
-        self.recovery.as_ref().and_then(|r| r.labels_as_of.get(&volume)).is_some_and(|known| *known < as_of)
+        self.recovery().and_then(|r| r.labels_as_of.get(&volume.0)).is_some_and(|known| *known < as_of)
     }
 
     /// Applies the label on the drives to a volume from the backup, if the label is newer.
@@ -77,7 +76,7 @@ impl MetaState {
                 },
             };
             self.trash.insert(id, row);
-            self.set_usage(id, None);
+            self.forget_usage(id);
         } else {
             match self.index.volume_names.get(&label.name).copied() {
                 Some(holder) if self.is_newer_than_label(label.as_of, holder) => self.displace(at, holder),
@@ -87,10 +86,9 @@ impl MetaState {
             self.index.volume_names.insert(volume.name.clone(), id);
             self.volumes.insert(id, volume);
         }
-        if let Some(recovery) = &mut self.recovery {
-            recovery.labels_as_of.insert(id, label.as_of);
+        if let Some(recovery) = self.recovery_mut() {
+            recovery.labels_as_of.insert(id.0, label.as_of);
         }
-        [Key::Volume(id), Key::Trash(id), Key::Recovery].into_iter().for_each(|key| self.mark_dirty(key));
     }
 
     /// Takes the name from a volume whose claim to it has turned out to be outdated.
@@ -100,7 +98,6 @@ impl MetaState {
         self.index.volume_names.remove(&old.name);
         self.index.volume_names.insert(name.clone(), id);
         self.volumes.insert(id, Volume { name, ..old });
-        self.mark_dirty(Key::Volume(id));
         self.queue_retention_lists(old.branch);
     }
 

@@ -1,10 +1,11 @@
 //! Decides which branches `recovery accept-loss` releases after a power failure.
 
 use crate::core::calls::lookup::find_volume;
-use crate::core::commands::command::Op;
+use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::core::membership::reports::Availability;
 use crate::state::MetaState;
+use crate::stored::LossAccept;
 use proto::{BranchId, Configuration};
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeSet;
@@ -34,7 +35,7 @@ impl Core {
         if branches.is_empty() {
             return Err(AdminRefusal::NothingInDoubt { name });
         }
-        Ok(Op::LossAccept { volume, reason, branches: branches.into_iter().collect() })
+        Ok(LossAccept { volume, reason, branches: branches.into_iter().collect() }.into())
     }
 
     /// Counts the chunks that cannot be served because all reachable replicas lost power, and an unreachable

@@ -1,7 +1,7 @@
 //! Recovery after the metadata was restored from a backup or rebuilt from the drives alone.
 //!
 //! In both cases the drives know more than the metadata does. Each drive therefore reports an *inventory* of
-//! its replicas (`Op::Inventory`), and until then every branch is *frozen*. A frozen branch cannot be attached,
+//! its replicas ([`Inventory`]), and until then every branch is *frozen*. A frozen branch cannot be attached,
 //! and none of its replicas are placed, erased or removed. Requests from a session that is still running are
 //! treated as if there were no leader, so its I/O continues.
 //!
@@ -13,7 +13,7 @@
 //! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
 
 mod adopt;
-pub(super) mod calls;
+mod calls;
 pub mod damage;
 mod inventory;
 mod labels;
@@ -30,58 +30,40 @@ mod view;
 
 pub use reconstruct::{Blocker, CONFIG_NUMBER_GAP};
 
-use crate::core::tables::Key;
+use crate::registry::Registry;
 use crate::state::MetaState;
+use crate::stored::{
+    Adopt, DamageSet, Discard, DriveLost, IdRange, Inventory, NodeRejoin, Recovery, StaleAccept, Verified,
+};
 use proto::inventory::BranchInventory;
 use proto::limits::LINEAGE_BITS;
-use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, MountId, NodeId, VolumeId};
+use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-/// The progress of recovery. The row exists from the first restore onwards.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Recovery {
-    /// When the metadata was last restored, in Unix milliseconds.
-    pub restored_ms: u64,
-    /// For each branch in the backup, the version up to which the backup knows its history. A branch that was
-    /// already frozen in the backup keeps its earlier version.
-    pub known_as_of: BTreeMap<BranchId, CommitIndex>,
-    /// For each recovered volume, the version as of which its label is known. The entry is removed when an
-    /// administrator changes the label, which then overrides anything on the drives.
-    pub labels_as_of: BTreeMap<VolumeId, CommitIndex>,
-    /// There was no backup, so complete branches are adopted automatically.
-    pub from_drives: bool,
-    /// For each restore, the IDs that the lost metadata may have allocated.
-    pub lost_ids: Vec<LostIds>,
-    /// Drives whose inventory is complete.
-    pub reported: BTreeSet<DriveId>,
-    /// For drives with a partial inventory: the mount that is reporting, and the parts received.
-    pub parts: BTreeMap<DriveId, (MountId, BTreeSet<u32>)>,
-    /// Drives that an administrator has declared permanently lost.
-    pub lost_drives: BTreeSet<DriveId>,
-}
-
-/// The IDs that the lost metadata may have allocated. Each range excludes its start and includes its end.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct LostIds {
-    /// The range of node IDs.
-    pub nodes: (u32, u32),
-    /// The range of branch IDs.
-    pub branches: (u64, u64),
-    /// The range of replica incarnations.
-    pub incarnations: (u64, u64),
+pub(super) fn register(registry: &mut Registry<()>) {
+    registry.command::<Verified>();
+    registry.command::<Adopt>();
+    registry.command::<Discard>();
+    registry.command::<DamageSet>();
+    registry.command::<Inventory>();
+    registry.command::<DriveLost>();
+    registry.command::<NodeRejoin>();
+    registry.command::<StaleAccept>();
+    calls::register(registry);
 }
 
 impl Recovery {
     /// Returns the version up to which the backup knows the branch's history.
     pub(crate) fn known_as_of(&self, branch: BranchId) -> CommitIndex {
-        self.known_as_of.get(&branch).copied().unwrap_or_default()
+        self.known_as_of.get(&branch.0).copied().unwrap_or_default()
     }
 }
 
-fn within<T: PartialOrd>(id: T, range: (T, T)) -> bool {
-    range.0 < id && id <= range.1
+impl IdRange {
+    fn contains(self, id: u64) -> bool {
+        self.after < id && id <= self.last
+    }
 }
 
 /// Returns the generated name for a snapshot whose real name was lost.
@@ -92,7 +74,21 @@ fn found_name(branch: BranchId, generation: Generation) -> String {
 impl MetaState {
     /// Returns the recovery state, or `None` if the metadata was never restored.
     pub fn recovery(&self) -> Option<&Recovery> {
-        self.recovery.as_ref()
+        self.recovery.get(&())
+    }
+    fn recovery_mut(&mut self) -> Option<&mut Recovery> {
+        self.recovery.get_mut(&())
+    }
+    /// Returns whether the metadata was restored and no administrator has resumed the cluster since. Nothing may
+    /// delete or overwrite data by itself meanwhile.
+    pub fn is_paused(&self) -> bool {
+        self.recovery().is_some_and(|recovery| recovery.is_paused)
+    }
+    /// Ends the pause that follows a restore, if there is one.
+    pub(crate) fn resume(&mut self) {
+        if let Some(recovery) = self.recovery_mut() {
+            recovery.is_paused = false;
+        }
     }
     /// Returns whether the branch is in the backup and has not been reconstructed yet.
     pub fn is_frozen(&self, branch: BranchId) -> bool {
@@ -111,7 +107,7 @@ impl MetaState {
     }
     /// Returns the first epoch of the current lineage. It exceeds every epoch that the lost metadata issued.
     pub fn first_epoch(&self) -> Epoch {
-        Epoch(u32::from(self.header.lineage) << (32 - LINEAGE_BITS))
+        Epoch(self.header.lineage << (32 - LINEAGE_BITS))
     }
     /// Returns the drives whose inventory is still awaited.
     pub fn unreported_drives(&self) -> BTreeSet<DriveId> {
@@ -119,14 +115,12 @@ impl MetaState {
     }
     /// Returns whether the drive has yet to report its replicas after a restore.
     pub fn awaits_inventory(&self, drive: DriveId) -> bool {
-        self.recovery
-            .as_ref()
-            .is_some_and(|r| !r.reported.contains(&drive) && !r.lost_drives.contains(&drive))
+        self.recovery().is_some_and(|r| !r.reported.contains(&drive) && !r.lost_drives.contains(&drive))
     }
     /// Returns whether the branch is missing from the metadata although a drive has it or may have it.
     fn is_lost(&self, branch: BranchId) -> bool {
-        let Some(r) = &self.recovery else { return false };
-        let given = r.lost_ids.iter().any(|l| within(branch.0, l.branches));
+        let Some(r) = self.recovery() else { return false };
+        let given = r.lost_ids.iter().any(|lost| lost.branches.contains(branch.0));
         // When rebuilding from the drives alone, not even the set of drives is known at first.
         let somewhere = || {
             r.from_drives || self.found_of(branch).next().is_some() || !self.unreported_drives().is_empty()
@@ -159,16 +153,15 @@ impl MetaState {
     /// Returns whether the lost metadata may have allocated the incarnation. Such a replica must not be
     /// treated as an orphan.
     pub(crate) fn is_lost_incarnation(&self, i: Incarnation) -> bool {
-        self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(i.0, l.incarnations))
+        self.recovery.values().flat_map(|r| &r.lost_ids).any(|lost| lost.incarnations.contains(i.0))
     }
     /// Returns whether an unknown drive may have been added after the backup was taken.
     pub fn may_be_added_since(&self, drive: DriveId) -> bool {
-        !self.drives.contains_key(&drive)
-            && self.recovery.as_ref().is_some_and(|r| !r.reported.contains(&drive))
+        !self.drives.contains_key(&drive) && self.recovery().is_some_and(|r| !r.reported.contains(&drive))
     }
     /// Returns whether the lost metadata may have allocated the node ID.
     pub fn is_lost_node_id(&self, node: NodeId) -> bool {
-        self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(node.0, l.nodes))
+        self.recovery.values().flat_map(|r| &r.lost_ids).any(|lost| lost.nodes.contains(node.0.into()))
     }
 
     /// Returns the unadopted branches that are forked from this branch: from generation `of`, or from any if
@@ -194,12 +187,11 @@ impl MetaState {
     /// does not remember having reported, and may have followed the lost metad group in the meantime.
     pub(crate) fn require_new_inventory(&mut self, drive: DriveId) {
         let matters = !self.frozen.is_empty() || !self.found.is_empty();
-        let Some(r) = self.recovery.as_mut().filter(|_| matters) else { return };
+        let Some(r) = self.recovery_mut().filter(|_| matters) else { return };
         if r.reported.remove(&drive) {
             // The drive may have been declared lost because it lacked some replicas. It is online, and has
             // the others.
             r.lost_drives.remove(&drive);
-            self.mark_dirty(Key::Recovery);
             self.forget_found(drive);
         }
     }
@@ -208,10 +200,9 @@ impl MetaState {
     fn reset_inventories(&mut self) {
         let drives: BTreeSet<DriveId> = self.found.keys().map(|(_, d)| *d).collect();
         drives.into_iter().for_each(|d| self.forget_found(d));
-        let Some(r) = &mut self.recovery else { return };
+        let Some(r) = self.recovery_mut() else { return };
         r.reported.clear();
         r.parts.clear();
-        self.mark_dirty(Key::Recovery);
     }
     /// Returns the epoch for the branch's next session, or `None` if epochs are exhausted. The epoch is in
     /// the current lineage, because drives that have reported reject older ones.
@@ -222,10 +213,9 @@ impl MetaState {
 
     /// Discards the inventory of a removed drive.
     pub(crate) fn forget_inventory(&mut self, drive: DriveId) {
-        let Some(r) = &mut self.recovery else { return };
+        let Some(r) = self.recovery_mut() else { return };
         // The drive stays in `reported`, so that it is not mistaken for a drive that was added after the backup.
-        r.parts.remove(&drive);
-        self.mark_dirty(Key::Recovery);
+        r.parts.remove(&drive.0);
         self.forget_found(drive);
     }
 
@@ -234,7 +224,6 @@ impl MetaState {
             self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b).collect();
         for branch in branches {
             self.found.remove(&(branch, drive));
-            self.mark_dirty(Key::Found(branch, drive));
         }
     }
 }

@@ -7,10 +7,9 @@
 //! An in-sync member stays in-sync only if it has seen the newest serving epoch and the newest member set.
 //! That excludes a drive that was rolled back, because it lags behind the others.
 
-use super::Recovery;
 use crate::core::branches::chunks::Chunks;
-use crate::core::branches::rows::{Branch, Phase};
 use crate::state::MetaState;
+use crate::stored::{Branch, Phase, Recovery};
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::LINEAGE_BITS;
 use proto::{
@@ -128,7 +127,7 @@ impl Sources<'_> {
         let members: Vec<&Member> = members.iter().copied().filter(|m| !has_left(m)).collect();
         let in_sync: Vec<&&Member> = members.iter().filter(|m| m.in_sync()).collect();
         let uncreated = newest.number == ConfigNumber(0);
-        let grows = self.row.is_some_and(|r| r.phase == Phase::Growing);
+        let grows = self.row.is_some_and(|r| r.phase() == Phase::Growing);
         let lost = if grows { !self.is_unused(chunk) } else { newest.members.iter().any(is_lost) };
         if uncreated && self.is_being_created() && !lost && newest.members.iter().all(|m| rank(m).is_none()) {
             // No member has a record yet, so creation is simply still pending. That conclusion is not safe if
@@ -184,7 +183,7 @@ impl Sources<'_> {
 
     /// Returns whether the branch was being created or grown when the backup was taken.
     fn is_being_created(&self) -> bool {
-        self.row.is_some_and(|r| r.phase != Phase::Ready)
+        self.row.is_some_and(|r| r.phase() != Phase::Ready)
     }
 
     /// Reconstructs the first `expected` chunks. Outstanding inventories take precedence over missing
@@ -249,7 +248,7 @@ impl Sources<'_> {
 
 impl MetaState {
     fn sources(&self, branch: BranchId) -> Option<Sources<'_>> {
-        let recovery = self.recovery.as_ref()?;
+        let recovery = self.recovery()?;
         let reported = self.found_of(branch).filter(|(d, _)| recovery.reported.contains(d)).collect();
         let row = self.branches.get(&branch);
         let chunks = self.chunks.get(&branch).into_iter().flat_map(Chunks::iter).map(|(_, c)| c).collect();
@@ -319,7 +318,7 @@ impl MetaState {
         Reconstructed {
             label: VolumeLabel { as_of: proto::CommitIndex(0), ..self.label(branch) },
             chunks,
-            copies: usize::from(row.class.copies),
+            copies: usize::from(row.class.copies()),
             geometry: row.geometry,
             view_size: row.geometry.size,
             parent: row.parent.map(|l| (l.branch, l.generation)),
@@ -334,7 +333,7 @@ impl MetaState {
     /// Returns whether a retention list newer than the backup says that no volume points at the branch. The
     /// drives have then freed the data that only its head referenced.
     pub(super) fn was_replaced_by_rollback(&self, branch: BranchId) -> bool {
-        let known = self.recovery.as_ref().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
+        let known = self.recovery().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
         let newest = self.found_of(branch).map(|(_, b)| &b.retention).max_by_key(|l| l.index);
         newest.is_some_and(|l| l.index > known && !l.has_volume)
     }

@@ -4,16 +4,17 @@
 //! therefore jump past any value that they could have reached by now, based on the wall clock. If the backup
 //! contradicts that clock, they jump by a fixed amount. Epochs and retention lists continue in a new lineage.
 
-use super::{LostIds, Recovery, found_name};
-use crate::core::branches::rows::SnapshotState;
-use crate::core::jobs::rows::JobState;
+use super::found_name;
+use crate::core::commands::op::Apply;
+use crate::core::hooks::Fact;
 use crate::core::tables::changelog::ChangeLog;
 use crate::state::MetaState;
+use crate::stored::{ClusterInit, Down, Frozen, IdRange, LostIds, Recovery, SnapshotState};
 use proto::limits::LINEAGE_BITS;
 use proto::{BranchId, ClusterId, Generation, LogIndex};
-use schema::backups::guard::Pause;
-use schema::event::{DownCause, EventKind};
-use schema::tiers::{ColdState, ColdVolume};
+use schema::event::EventKind;
+use schema::rows::DownCause;
+use schema::v1::SnapshotPurpose;
 use std::collections::BTreeSet;
 
 /// 2020-01-01 in Unix seconds. Counter bounds are computed from the time elapsed since then.
@@ -28,11 +29,11 @@ const ASSUMED_AGE_SECS: u64 = 1 << 25;
 /// The maximum number of nodes assumed to have been added since the backup.
 const NODE_ID_GAP: u32 = 1000;
 /// The highest lineage that fits in an epoch.
-pub(super) const LINEAGE_MAX: u8 = (1 << LINEAGE_BITS) - 1;
+pub(super) const LINEAGE_MAX: u32 = (1 << LINEAGE_BITS) - 1;
 
 impl MetaState {
-    /// Converts a loaded backup into a restored state: all branches are frozen, all nodes are down, and
-    /// running work is aborted. `at_ms` is the current time in Unix milliseconds.
+    /// Converts a loaded backup into a restored state: all branches are frozen, all nodes are down, running work
+    /// is aborted, and the cluster [is paused](MetaState::is_paused). `at_ms` is the current time in Unix milliseconds.
     ///
     /// # Panics
     ///
@@ -42,33 +43,42 @@ impl MetaState {
     pub fn restored(mut self, at_ms: u64) -> MetaState {
         let known = self.list_index();
         let lost = self.raise_ids(at_ms);
-        self.pause_intentions(at_ms);
-        let before = self.recovery.take().unwrap_or_default();
+        self.timeline.jump(self.header.clock.wall_ms(), at_ms);
+        let before = self.recovery.remove(&()).unwrap_or_default();
         let known_of =
             |b: &BranchId| if self.frozen.contains_key(b) { before.known_as_of(*b) } else { known };
-        let known_as_of = self.branches.keys().map(|b| (*b, known_of(b))).collect();
+        let known_as_of = self.branches.keys().map(|b| (b.0, known_of(b))).collect();
         let volumes = self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume)));
-        let labels_as_of = volumes.map(|(id, v)| (*id, known_of(&v.branch))).collect();
+        let labels_as_of = volumes.map(|(id, v)| (id.0, known_of(&v.branch))).collect();
         let mut all = before.lost_ids;
         all.push(lost);
-        self.recovery = Some(Recovery {
+        let recovery = Recovery {
             restored_ms: at_ms,
             known_as_of,
             labels_as_of,
             lost_ids: all,
+            is_paused: true,
             ..Recovery::default()
-        });
-        self.found.clear();
-        self.frozen = self.branches.keys().map(|b| (*b, at_ms)).collect();
-        self.abort_running_work(at_ms);
+        };
+        self.recovery.insert((), recovery);
+        self.found.retain(|_, _| false);
+        for branch in self.branches.keys() {
+            self.frozen.insert(*branch, Frozen { since_ms: at_ms });
+        }
+        // The jobs and the features come first, because the later steps leave the index outdated until it is rebuilt.
+        self.restore_jobs(at_ms);
+        self.announce(Fact::MetadataRestored);
+        self.abort_sessions_and_seals();
         self.name_hidden();
         // Frozen branches get no retention lists.
-        self.pending_lists.clear();
+        for key in Vec::from_iter(self.pending_lists.keys().copied()) {
+            self.pending_lists.remove(&key);
+        }
         self.header.clock.resume_at(at_ms);
         let uptime_ms = self.uptime_ms();
         for node in self.nodes.values_mut() {
             node.down_uptime_ms = uptime_ms;
-            node.down = Some((at_ms, DownCause::NoHeartbeat));
+            node.down = Some(Down::since(at_ms, DownCause::NoHeartbeat));
             node.changes += 1;
         }
         for drive in self.drives.values_mut() {
@@ -85,7 +95,8 @@ impl MetaState {
         }
         self.log_event(at_ms, EventKind::MetadataRestored { lineage: self.header.lineage });
         self.audit_restore(at_ms);
-        self.clear_dirty();
+        // The caller stores all rows, so the next command must report only its own changes.
+        self.take_changes();
         self.changelog = ChangeLog::starting_at(self.header.applied);
         self.rebuild_index().expect("the state was consistent and all running work was aborted");
         self
@@ -100,11 +111,12 @@ impl MetaState {
     pub fn from_drives(cluster: ClusterId, name: &str, at_ms: u64) -> MetaState {
         let mut state = MetaState::new();
         // The caller has checked the name.
-        let created = state.apply_cluster_init(at_ms, cluster, name);
+        let created = ClusterInit { cluster, name: name.to_owned() }.apply(&mut state, at_ms);
         assert!(created.is_ok(), "cluster init failed on an empty state: {created:?}");
         let mut state = state.restored(at_ms);
-        let recovery = state.recovery.as_mut().expect("just restored");
+        let recovery = state.recovery_mut().expect("just restored");
         recovery.from_drives = true;
+        state.take_changes();
         state
     }
 
@@ -121,24 +133,25 @@ impl MetaState {
                 by_date
             }
         };
-        let header = &mut self.header;
+        let skipped = |after: u64, bits: u32| IdRange { after, last: above(after, bits) };
+        let header = &mut *self.header;
+        let last_node = header.last_node.saturating_add(NODE_ID_GAP);
         let lost = LostIds {
-            nodes: (header.last_node, header.last_node.saturating_add(NODE_ID_GAP)),
-            branches: (header.last_branch, above(header.last_branch, BRANCHES_PER_SECOND_LOG2)),
-            incarnations: (header.last_incarnation, above(header.last_incarnation, ENTRIES_PER_SECOND_LOG2)),
+            nodes: IdRange { after: header.last_node.into(), last: last_node.into() },
+            branches: skipped(header.last_branch, BRANCHES_PER_SECOND_LOG2),
+            incarnations: skipped(header.last_incarnation, ENTRIES_PER_SECOND_LOG2),
         };
-        header.last_node = lost.nodes.1;
-        header.last_branch = lost.branches.1;
-        header.last_incarnation = lost.incarnations.1;
+        header.last_node = last_node;
+        header.last_branch = lost.branches.last;
+        header.last_incarnation = lost.incarnations.last;
         header.last_volume = above(header.last_volume, BRANCHES_PER_SECOND_LOG2);
         header.applied = LogIndex(above(header.applied.0, ENTRIES_PER_SECOND_LOG2));
         header.lineage = (header.lineage + 1).min(LINEAGE_MAX);
         lost
     }
 
-    /// Ends the sessions, seals and jobs in the backup. Whatever their outcome was, they are no longer
-    /// running.
-    fn abort_running_work(&mut self, at_ms: u64) {
+    /// Ends the sessions and seals in the backup. Whatever their outcome was, they are no longer running.
+    fn abort_sessions_and_seals(&mut self) {
         for b in self.branches.values_mut() {
             b.session = None;
             b.assigned = None;
@@ -148,32 +161,9 @@ impl MetaState {
             // The backup does not know why replicas were dropped after it.
             b.has_outdated = true;
         }
-        self.snapshots.retain(|_, s| s.state == SnapshotState::Sealed);
-        for kind in Vec::from_iter(self.index.moves.iter().map(|job| self.jobs[job].kind)) {
-            self.end_relocation(kind, JobState::Aborted);
-        }
-        for job in self.jobs.values_mut().filter(|j| j.state == JobState::Running) {
-            job.state = JobState::Aborted;
-            job.ended_ms = at_ms;
-        }
-    }
-
-    /// Stops the backup daemons' jobs, and pauses everything that deletes or overwrites by itself.
-    fn pause_intentions(&mut self, at_ms: u64) {
-        self.record_jump(self.header.clock.wall_ms(), at_ms);
-        self.put_record("", &Pause { since_ms: at_ms });
-        for task in Vec::from_iter(self.backups().pending_tasks().cloned()) {
-            self.put_record(&task.id.record_name(), &task.after_restore(at_ms));
-        }
-        for mut stored in self.backups().all::<schema::procedure::Procedure>() {
-            stored.value.cancel |= stored.value.is_running();
-            self.put_record(&stored.name, &stored.value);
-        }
-        // In this state, a recall keeps any local contents in a snapshot. A guest may have written them.
-        for cold in self.backups().all::<ColdVolume>() {
-            if !matches!(cold.value.state, ColdState::Recalled | ColdState::Conflict) {
-                self.put_record(&cold.name, &ColdVolume { state: ColdState::Cold, ..cold.value });
-            }
+        let unsealed = self.snapshots.iter().filter(|(_, row)| row.state() != SnapshotState::Sealed);
+        for key in Vec::from_iter(unsealed.map(|(key, _)| *key)) {
+            self.snapshots.remove(&key);
         }
     }
 
@@ -186,7 +176,7 @@ impl MetaState {
             let volume = self.snapshots[&key].volume;
             let name = self.free_snapshot_name(volume, key);
             let row = self.snapshots.get_mut(&key).expect("listed above");
-            row.hidden = false;
+            row.set_purpose(SnapshotPurpose::Manual);
             row.name = name;
         }
     }

@@ -1,9 +1,10 @@
 //! The views of orphaned replicas, and of the faults of frozen volumes.
 
 use crate::core::leader::Core;
-use crate::core::membership::rows::Drive;
+use crate::core::membership::slices::{merge_faults, merge_orphans};
 use crate::core::recovery::Blocker;
 use crate::state::MetaState;
+use crate::stored::Drive;
 use proto::{BranchId, DriveId, NodeId};
 use schema::v1;
 
@@ -27,17 +28,17 @@ impl Core {
                 unknown,
             })
         };
-        crate::features::hosts::slices::merge_orphans(state, state.drives().iter().filter_map(view))
+        merge_orphans(state, state.drives().iter().filter_map(view))
     }
 }
 
 /// Describes what a frozen volume is waiting for. Empty if it is not frozen.
 pub(crate) fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Fault> {
-    let Some(since) = state.frozen().get(&branch).copied() else { return Vec::new() };
+    let Some(frozen) = state.frozen().get(&branch) else { return Vec::new() };
     let fault = |drive: DriveId, reason: String, action: String| {
         let node = state.drives().get(&drive).map_or(NodeId(0), |d| d.node);
         let node_name = state.node_name(node);
-        let since_ms = Some(since);
+        let since_ms = Some(frozen.since_ms);
         v1::Fault { drive: drive.0, node: node.0, node_name, chunks: 0, reason, since_ms, action }
     };
     match state.blocker(branch) {
@@ -52,7 +53,7 @@ pub(crate) fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Faul
                     ),
                 )
             };
-            crate::features::hosts::slices::merge_faults(state, drives.into_iter().map(one).collect())
+            merge_faults(state, drives.into_iter().map(one).collect())
         }
         blocker => {
             let action = match blocker {

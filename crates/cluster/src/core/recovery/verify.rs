@@ -5,14 +5,16 @@
 //! polls, and the session's node, and commits the result so that a mismatch stays a health error.
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::Verified;
 use errors::health_codes;
 use proto::control::{DriveStatus, WatchUpdate};
 use proto::text::count as counted;
 use proto::verify::VerifyStatus;
 use proto::{BranchId, Configuration, DriveId, Member, NodeId, RequestId, Span, Time};
+use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,7 +104,7 @@ impl Core {
         }
         let recorded = drives == row.differing;
         if !recorded {
-            self.propose_internal(ProposalKey::Branch(branch), Op::Verified { branch, differing: drives });
+            self.propose_internal(ProposalKey::Branch(branch), Verified { branch, differing: drives }.into());
         }
         recorded
     }
@@ -134,7 +136,7 @@ impl Core {
             return false;
         }
         let layouts = || state.index().layouts.examples(branch);
-        let copies = usize::from(state.branches()[&branch].class.copies);
+        let copies = usize::from(state.branches()[&branch].class.copies());
         let in_doubt: BTreeMap<DriveId, bool> = self
             .serving_drives(state)
             .map(|d| (d.drive, d.in_doubt.binary_search(&branch).is_ok()))
@@ -215,5 +217,24 @@ fn describe(state: &MetaState, status: VerifyStatus) -> v1::Verification {
         total_bytes: status.total_bytes,
         faulty: faulty.collect(),
         error: status.error.unwrap_or_default(),
+    }
+}
+
+impl Apply for Verified {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Records the result of a verification. Returns false if the branch has been deleted.
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let Verified { branch, ref differing } = *self;
+        let Some(row) = state.branches.get_mut(&branch) else { return false };
+        let known = std::mem::replace(&mut row.differing, differing.clone());
+        for &drive in differing.iter().filter(|drive| !known.contains(drive)) {
+            state.log_event(at, EventKind::ReplicaDiffers { name: state.branch_name(branch), drive });
+        }
+        true
     }
 }

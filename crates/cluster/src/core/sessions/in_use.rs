@@ -3,9 +3,10 @@
 //! Sessions do not suffice for it: the reader of a snapshot has none, and an idle guest has none after its blockd has
 //! restarted. Each node therefore reports its clients. See `docs/decisions/0064-in-use.md`.
 
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::hooks::Fact;
-use crate::core::tables::Key;
 use crate::state::MetaState;
+use crate::stored::Clients;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::{BranchId, Epoch, Generation, NodeId, VolumeId};
 use schema::refusal::{AdminRefusal, RecordRefusal};
@@ -54,7 +55,7 @@ impl MetaState {
         let guest = || self.reported_guest(self.volumes.get(&volume)?.branch);
         let reader = |(branch, generation): (BranchId, Generation)| {
             let view = OpenView::Snapshot(branch, generation);
-            let (node, _) = self.records.clients.iter().find(|(_, report)| report.views.contains(&view))?;
+            let (node, _) = self.clients.iter().find(|(_, report)| report.views.contains(&view))?;
             Some((*node, view))
         };
         match part {
@@ -67,7 +68,7 @@ impl MetaState {
     /// Returns a reported guest of the branch, unless that guest could not resume anyway.
     pub fn reported_guest(&self, branch: BranchId) -> Option<(NodeId, OpenView)> {
         let row = self.branches.get(&branch)?;
-        row.guests.iter().flatten().find_map(|&(node, _)| {
+        row.guests().into_iter().flatten().find_map(|(node, _)| {
             let oldest = row.superseded(node, Some(Epoch(0))).map_or(Epoch(0), |(_, epoch)| epoch);
             let current = OpenView::Volume(branch, oldest)..=OpenView::Volume(branch, Epoch(u32::MAX));
             Some((node, *self.client_report(node)?.views.range(current).next()?))
@@ -84,28 +85,36 @@ impl MetaState {
 
     /// Returns the node's latest report of its clients.
     pub fn client_report(&self, node: NodeId) -> Option<&ClientReport> {
-        self.records.clients.get(&node)
+        self.clients.get(&node)
+    }
+}
+
+impl Apply for Clients {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
-    pub(crate) fn apply_clients(&mut self, at: u64, node: NodeId, report: &ClientReport) -> bool {
-        let is_outdated = self.client_report(node).is_some_and(|known| known.sequence > report.sequence);
-        if is_outdated || !self.nodes.contains_key(&node) {
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let Clients { node, ref report } = *self;
+        let is_outdated = state.client_report(node).is_some_and(|known| known.sequence > report.sequence);
+        if is_outdated || !state.nodes.contains_key(&node) {
             return false;
         }
-        let old = self.records.clients.insert(node, report.clone()).map(|old| old.views).unwrap_or_default();
-        self.mark_dirty(Key::Clients(node));
+        let old = state.clients.insert(node, report.clone()).map(|old| old.views).unwrap_or_default();
         for view in old.difference(&report.views) {
             // Readers do not count, or a volume with daily backups would never age.
             if let OpenView::Volume(branch, _) = view
-                && let Some(volume) = self.branches.get(branch).map(|row| row.volume)
+                && let Some(volume) = state.branches.get(branch).map(|row| row.volume)
             {
-                self.note_activity(volume, false);
+                state.note_activity(volume, false);
             }
             // A backup may have been all that kept a retired volume out of the trash.
             if let OpenView::Snapshot(branch, generation) = *view
-                && let Some(volume) = self.snapshots.get(&(branch, generation)).map(|row| row.volume)
+                && let Some(volume) = state.snapshots.get(&(branch, generation)).map(|row| row.volume)
             {
-                self.announce(Fact::ReaderLeft { at, volume });
+                state.announce(Fact::ReaderLeft { at, volume });
             }
         }
         true

@@ -13,14 +13,15 @@
 //!
 //! See `docs/internals/consistency.md#live-migration`.
 
-use crate::core::branches::rows::{MigrationPermit, Phase};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::tables::Key;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
+use crate::stored::{HandOver, Migrate, MigrationPermit, Phase, Reserved};
 use proto::control::{MetaRefusal, MetaResponse, RemoteSession};
-use proto::{BranchId, Epoch, NodeId, VolumeId};
+use proto::{BranchId, NodeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1;
 
 /// How long a migration permit is valid.
 pub(crate) const PERMIT_VALID_MS: u64 = 10 * 60 * 1000;
@@ -29,62 +30,6 @@ pub(crate) const PERMIT_VALID_MS: u64 = 10 * 60 * 1000;
 const RESERVATION_MS: u64 = 10 * 1000;
 
 impl MetaState {
-    /// Sets or revokes the permit. Responds with `true` if the volume is in use on another node, and with
-    /// `false` if the target can simply open it.
-    pub(crate) fn apply_migrate(
-        &mut self,
-        at: u64,
-        id: VolumeId,
-        to: Option<NodeId>,
-        force: Option<&str>,
-    ) -> Result<AdminResponse, AdminRefusal> {
-        let volume = self.live_volume(id)?;
-        self.check_unused_by_features(id)?;
-        self.check_not_held(id)?;
-        let name = volume.name.clone();
-        let branch = volume.branch;
-        if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
-            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
-        }
-        let uptime_ms = self.uptime_ms();
-        let from = self.guest_node(branch);
-        let row = self.branches.get_mut(&branch).expect("a volume has a branch");
-        if to.is_none() && row.pending_migration(uptime_ms).is_none() {
-            return Err(AdminRefusal::NoMigration { name });
-        }
-        let attached = row.guest().is_some();
-        let target = to.filter(|to| from.is_some_and(|from| from != *to));
-        let until_uptime_ms = uptime_ms + PERMIT_VALID_MS;
-        row.migration = target.map(|to| MigrationPermit {
-            to,
-            until_uptime_ms,
-            until_ms: at + PERMIT_VALID_MS,
-            force: force.is_some(),
-        });
-        let epoch = row.epoch;
-        self.mark_dirty(Key::Branch(branch));
-        if let (Some(from), Some(to)) = (from, to)
-            && (from != to || force.is_some())
-        {
-            let from = self.node_name(from);
-            let to = self.node_name(to);
-            self.log_event(
-                at,
-                EventKind::MigrationAllowed { name, from, to, force: force.map(str::to_owned) },
-            );
-        }
-        if let Some(node) = from.filter(|_| force.is_some() && from == to && attached) {
-            // The target already holds the volume. It continues with a new session, and any remote attachment
-            // elsewhere is invalidated.
-            self.apply_release(at, branch, epoch);
-            let row = self.branches.get_mut(&branch).expect("looked up above");
-            row.note_guest(node, row.epoch);
-            row.handover_chain_start = row.epoch;
-            row.reserved_for = Some((node, uptime_ms + RESERVATION_MS));
-        }
-        Ok(AdminResponse::ConditionMet(target.is_some()))
-    }
-
     /// Consumes the node's permit, if it has one, and returns the location of the current session.
     pub(crate) fn admit_remote_attachment(&mut self, branch: BranchId, node: NodeId) -> Option<MetaResponse> {
         let uptime_ms = self.uptime_ms();
@@ -93,13 +38,12 @@ impl MetaState {
         row.migration.filter(|m| m.to == node && uptime_ms <= m.until_uptime_ms).and(row.guest())?;
         let Some(session) = session else { return Some(MetaResponse::Refused(MetaRefusal::NotReady)) };
         row.migration = None;
-        self.mark_dirty(Key::Branch(branch));
         Some(MetaResponse::RemoteSession(session))
     }
 
     /// Returns the location of the guest's session, unless that does not expose the volume's new size yet.
     pub(crate) fn remote_session(&self, branch: BranchId) -> Option<Box<RemoteSession>> {
-        let row = self.branches.get(&branch).filter(|row| row.phase == Phase::Ready)?;
+        let row = self.branches.get(&branch).filter(|row| row.phase() == Phase::Ready)?;
         Some(Box::new(RemoteSession {
             volume: row.volume,
             branch,
@@ -116,27 +60,83 @@ impl MetaState {
         let target = self.branches.get(&branch).and_then(|b| b.migration);
         target.is_some_and(|m| m.force && m.to == node && self.uptime_ms() <= m.until_uptime_ms)
     }
+}
 
-    /// Detaches the session cleanly and reserves the volume for node `to`.
-    pub(crate) fn apply_hand_over(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        epoch: Epoch,
-        to: NodeId,
-    ) -> MetaResponse {
-        let from = self.branches.get(&branch).and_then(|b| b.guest()).map(|s| s.node);
-        let response = self.apply_detach(at, branch, epoch, true);
+impl Apply for Migrate {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Never(self.volume)
+    }
+
+    /// Sets or revokes the permit. Responds with `true` if the volume is in use on another node, and with
+    /// `false` if the target can simply open it.
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let Migrate { volume: id, to, ref force } = *self;
+        let volume = state.live_volume(id)?;
+        state.check_unused_by_features(id)?;
+        state.check_not_held(id)?;
+        let name = volume.name.clone();
+        let branch = volume.branch;
+        if let Some(node) = to.filter(|n| !state.nodes.contains_key(n)) {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
+        }
+        let uptime_ms = state.uptime_ms();
+        let from = state.guest_node(branch);
+        let row = state.branches.get_mut(&branch).expect("a volume has a branch");
+        if to.is_none() && row.pending_migration(uptime_ms).is_none() {
+            return Err(AdminRefusal::NoMigration { name });
+        }
+        let attached = row.guest().is_some();
+        let target = to.filter(|to| from.is_some_and(|from| from != *to));
+        let until_uptime_ms = uptime_ms + PERMIT_VALID_MS;
+        row.migration = target.map(|to| MigrationPermit {
+            to,
+            until_uptime_ms,
+            until_ms: at + PERMIT_VALID_MS,
+            force: force.is_some(),
+        });
+        let epoch = row.epoch;
+        if let (Some(from), Some(to)) = (from, to)
+            && (from != to || force.is_some())
+        {
+            let from = state.node_name(from);
+            let to = state.node_name(to);
+            state.log_event(at, EventKind::MigrationAllowed { name, from, to, force: force.clone() });
+        }
+        if let Some(node) = from.filter(|_| force.is_some() && from == to && attached) {
+            // The target already holds the volume. It continues with a new session, and any remote attachment
+            // elsewhere is invalidated.
+            state.apply_release(at, branch, epoch);
+            let row = state.branches.get_mut(&branch).expect("looked up above");
+            row.note_guest(node, row.epoch);
+            row.handover_chain_start = row.epoch;
+            row.reserved_for = Some(Reserved { node, until_uptime_ms: uptime_ms + RESERVATION_MS });
+        }
+        Ok(AdminResponse::of(&v1::ConditionResponse { reached: target.is_some() }))
+    }
+}
+
+impl Apply for HandOver {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        let HandOver { branch, epoch, to } = *self;
+        let from = state.branches.get(&branch).and_then(|b| b.guest()).map(|s| s.node);
+        let response = state.apply_detach(at, branch, epoch, true);
         if let (Some(from), MetaResponse::Ok) = (from, &response) {
-            let until = self.uptime_ms() + RESERVATION_MS;
-            let row = self.branches.get_mut(&branch).expect("it had a session");
+            let until_uptime_ms = state.uptime_ms() + RESERVATION_MS;
+            let row = state.branches.get_mut(&branch).expect("it had a session");
             row.note_handover(from, to);
-            row.reserved_for = Some((to, until));
-            self.mark_dirty(Key::Branch(branch));
-            let name = self.branch_name(branch);
-            let from = self.node_name(from);
-            let to = self.node_name(to);
-            self.log_event(at, EventKind::HandedOver { name, from, to });
+            row.reserved_for = Some(Reserved { node: to, until_uptime_ms });
+            let name = state.branch_name(branch);
+            let from = state.node_name(from);
+            let to = state.node_name(to);
+            state.log_event(at, EventKind::HandedOver { name, from, to });
         }
         response
     }

@@ -2,7 +2,6 @@
 //!
 //! `session.rs` has the rules on which consistency depends.
 
-mod held;
 mod holds;
 pub mod in_use;
 mod limits;
@@ -13,3 +12,22 @@ pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 pub(crate) mod watch;
+
+use crate::registry::Registry;
+use crate::stored::{
+    Attach, Clients, Created, Detach, HandOver, LossAcceptanceExpired, Migrate, Propose, Release,
+    UnflushedLost,
+};
+
+pub(super) fn register(registry: &mut Registry<()>) {
+    registry.command::<Attach>();
+    registry.command::<Detach>();
+    registry.command::<Release>();
+    registry.command::<Propose>();
+    registry.command::<Created>();
+    registry.command::<UnflushedLost>();
+    registry.command::<LossAcceptanceExpired>();
+    registry.command::<Clients>();
+    registry.command::<Migrate>();
+    registry.command::<HandOver>();
+}

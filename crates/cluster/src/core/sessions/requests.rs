@@ -1,14 +1,18 @@
 //! Handles the requests of nodes. A read is answered from the state, and any other request becomes a command.
 
-use crate::core::branches::rows::Phase;
 use crate::core::calls::ids::Token;
 use crate::core::calls::lookup::nodes_and_zones;
-use crate::core::commands::command::{Op, Replacement};
+use crate::core::commands::op::Op;
 use crate::core::leader::{Core, Notice};
 use crate::core::membership::liveness::LastHeartbeat;
 use crate::core::membership::rollback::session_branch;
 use crate::core::placement::planner::relocate::placer_in;
 use crate::state::MetaState;
+use crate::stored::{
+    AbortedSealFlushed, Attach, Clients, CorruptionReported, Created, Detach, DetachParent, DriveMounted,
+    HandOver, Inventory, NodeStopped, Phase, Propose, Replacement, ReplicasDeleted, Sealed, Shrunk,
+    UnflushedLost,
+};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef, VolumeSummary};
 use proto::keys::DataKeyId;
 use proto::{BranchId, DriveId, NodeId, VolumeId};
@@ -105,22 +109,22 @@ impl Core {
                 let branch = state.resolve(&volume);
                 let holder_unreachable = self.is_holder_unreachable(state, branch);
                 let guest_age = branch.and_then(|branch| self.guest_age(state, branch));
-                let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
-                self.propose_attach(token, request, op, guest_age);
+                let op = Attach { volume, node, process, kind, force, holder_unreachable, after };
+                self.propose_attach(token, request, op.into(), guest_age);
             }
             MetaRequest::Clients { node, report } => {
                 let known = state.client_report(node);
                 if known.map_or(report.views.is_empty(), |known| known.views == report.views) {
                     self.respond_to_node(token, MetaResponse::Ok);
                 } else {
-                    self.propose_for_node(token, None, Op::Clients { node, report });
+                    self.propose_for_node(token, None, Clients { node, report }.into());
                 }
             }
             MetaRequest::Stopped { node, process } => {
-                self.propose_for_node(token, None, Op::NodeStopped { node, process })
+                self.propose_for_node(token, None, NodeStopped { node, process }.into())
             }
             MetaRequest::Propose { branch, epoch, changes } => {
-                self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });
+                self.propose_for_node(token, None, Propose { branch, epoch, changes }.into());
             }
             MetaRequest::Chunks { branch, chunks, .. } => {
                 self.respond_to_node(token, state.current_configurations(branch, chunks))
@@ -130,8 +134,8 @@ impl Core {
                 let after_abort =
                     state.branches().get(&branch).is_some_and(|b| b.is_left_unsealed(generation));
                 let op = match after_abort {
-                    true => Op::AbortedSealFlushed { branch, epoch, generation },
-                    false => Op::Sealed { branch, epoch, generation },
+                    true => AbortedSealFlushed { branch, epoch, generation }.into(),
+                    false => Sealed { branch, epoch, generation }.into(),
                 };
                 self.propose_for_node(token, None, op);
             }
@@ -168,20 +172,28 @@ impl Core {
             }
             MetaRequest::Created { branch, epoch, placement, chunks, failed } => {
                 let replacements = self.replacements(state, branch, chunks.clone(), &failed);
-                let op = Op::Created { branch, epoch, placement, chunks, failed, replacements };
-                self.propose_for_node(token, None, op);
+                let op = Created {
+                    branch,
+                    epoch,
+                    placement,
+                    first_chunk: chunks.start,
+                    end_chunk: chunks.end,
+                    failed,
+                    replacements,
+                };
+                self.propose_for_node(token, None, op.into());
             }
             MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
                 let op =
-                    Op::DriveMounted { node, drive, mounts, capacity, path, orphans: Vec::new(), unknown: 0 };
+                    DriveMounted { node, drive, mounts, capacity, path, orphans: Vec::new(), unknown: 0 };
                 self.mounts.begin(token, op, replicas);
             }
             MetaRequest::Deleted { drive, replicas } => {
-                self.propose_for_node(token, None, Op::ReplicasDeleted { drive, replicas });
+                self.propose_for_node(token, None, ReplicasDeleted { drive, replicas }.into());
             }
             MetaRequest::Corruption { request, branch, corruption } => {
-                let op = Op::CorruptionReported { branch, report: corruption };
-                self.propose_for_node(token, Some(request), op);
+                let op = CorruptionReported { branch, report: corruption };
+                self.propose_for_node(token, Some(request), op.into());
             }
             MetaRequest::Inventory { branches, .. } if !branches.iter().all(|b| b.geometry.is_valid()) => {
                 // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
@@ -189,8 +201,8 @@ impl Core {
                 self.respond_to_node(token, MetaResponse::Refused(MetaRefusal::UnknownDrive));
             }
             MetaRequest::Inventory { node, drive, min_epoch: from, mounts, part, parts, branches } => {
-                let op = Op::Inventory { node, drive, from, mounts, part, parts, branches };
-                self.propose_for_node(token, None, op);
+                let op = Inventory { node, drive, from, mounts, part, parts, branches };
+                self.propose_for_node(token, None, op.into());
             }
             MetaRequest::Verification { node, request, status } => {
                 self.verification_reported(state, node, request, status);
@@ -241,12 +253,12 @@ impl Core {
             if drives.len() == c.members.len() {
                 continue;
             }
-            while drives.len() < usize::from(row.class.copies) {
+            while drives.len() < usize::from(row.class.copies()) {
                 let (nodes, zones) = nodes_and_zones(state, &drives);
-                let Some(d) = placer.place_replica(row.class.copies, &nodes, &zones, failed) else { break };
+                let Some(d) = placer.place_replica(row.class.copies(), &nodes, &zones, failed) else { break };
                 drives.push(d);
             }
-            if drives.len() == usize::from(row.class.copies) {
+            if drives.len() == usize::from(row.class.copies()) {
                 out.push(Replacement { chunk, drives });
             }
         }
@@ -257,12 +269,12 @@ impl Core {
 /// Translates the session requests that map directly to a command.
 fn session_command(request: MetaRequest) -> Op {
     match request {
-        MetaRequest::Detach { branch, epoch, clean } => Op::Detach { branch, epoch, clean },
-        MetaRequest::HandOver { branch, epoch, to } => Op::HandOver { branch, epoch, to },
-        MetaRequest::WritesLost { branch, epoch } => Op::UnflushedLost { branch, epoch },
-        MetaRequest::Flattened { branch, epoch, job } => Op::DetachParent { branch, epoch, job },
+        MetaRequest::Detach { branch, epoch, clean } => Detach { branch, epoch, clean }.into(),
+        MetaRequest::HandOver { branch, epoch, to } => HandOver { branch, epoch, to }.into(),
+        MetaRequest::WritesLost { branch, epoch } => UnflushedLost { branch, epoch }.into(),
+        MetaRequest::Flattened { branch, epoch, job } => DetachParent { branch, epoch, job }.into(),
         MetaRequest::Shrunk { branch, epoch, job, last_written: written } => {
-            Op::Shrunk { branch, epoch, job, written }
+            Shrunk { branch, epoch, job, written }.into()
         }
         _ => unreachable!("not a session request"),
     }
@@ -284,7 +296,7 @@ fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {
             branch: volume.branch,
             name: volume.name.clone(),
             geometry: row.geometry,
-            ready: row.phase != Phase::Creating,
+            ready: row.phase() != Phase::Creating,
         }
     };
     match name {

@@ -1,4 +1,4 @@
-//! Commands from sessions: attach, detach, membership changes, and reports of created records and bad blocks.
+//! Commands from sessions: attach, detach, membership changes, and reports of created records.
 //!
 //! Every attach allocates a higher epoch, and only the session with the current epoch can change a chunk. A
 //! session may change the states of existing members, within the rules of `is_allowed_transition`, but only
@@ -8,17 +8,17 @@
 //! See `docs/internals/consistency.md#membership`.
 
 use crate::core::branches::chunks::Cursor;
-use crate::core::branches::rows::{Phase, Session};
 use crate::core::branches::verbs::{NO_NODE, uncreated};
-use crate::core::commands::answer::Response;
-use crate::core::commands::command::{Op, Replacement};
-use crate::core::tables::Key;
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{
+    Attach, Created, Detach, LossAcceptanceExpired, Phase, Propose, Release, Replacement, Session,
+    UnflushedLost,
+};
 use proto::bugs::Bug;
 use proto::control::{
-    Attached, ChangeCause, ChunkChange, Corruption, MetaRefusal, MetaResponse, SessionKind, SessionSettings,
-    VolumeRef,
+    Attached, ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind, SessionSettings, VolumeRef,
 };
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, ProcessNumber,
@@ -28,66 +28,108 @@ use schema::event::EventKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The fields of `Op::Attach`.
-struct AttachRequest<'a> {
-    volume: &'a VolumeRef,
-    node: NodeId,
-    process: ProcessNumber,
-    kind: SessionKind,
-    force: bool,
-    holder_unreachable: bool,
-    after: Option<Epoch>,
-}
-
 fn refused(r: MetaRefusal) -> MetaResponse {
     MetaResponse::Refused(r)
 }
 
-impl MetaState {
-    pub(crate) fn dispatch_session(&mut self, at: u64, op: &Op) -> Response {
-        Response::Node(match op {
-            Op::Attach { volume, node, process, kind, force, holder_unreachable, after } => self
-                .apply_attach(
-                    at,
-                    &AttachRequest {
-                        volume,
-                        node: *node,
-                        process: *process,
-                        kind: *kind,
-                        force: *force,
-                        holder_unreachable: *holder_unreachable,
-                        after: *after,
-                    },
-                ),
-            Op::Detach { branch, epoch, clean } => self.apply_detach(at, *branch, *epoch, *clean),
-            Op::HandOver { branch, epoch, to } => self.apply_hand_over(at, *branch, *epoch, *to),
-            Op::Release { branch, epoch } => {
-                return Response::Internal(self.apply_release(at, *branch, *epoch));
-            }
-            Op::Propose { branch, epoch, changes } => self.apply_propose(at, *branch, *epoch, changes),
-            Op::Created { branch, epoch, placement, chunks, failed, replacements } => {
-                let Some(row) = self.branches.get(branch) else {
-                    return Response::Node(refused(MetaRefusal::NoSuchVolume));
-                };
-                if row.epoch != *epoch || row.session.is_none() {
-                    return Response::Node(refused(MetaRefusal::OldEpoch { epoch: row.epoch }));
-                }
-                if row.pending_placement() == Some(*placement) {
-                    self.apply_created(at, *branch, chunks.clone(), failed, replacements);
-                }
-                MetaResponse::Created {
-                    configurations: self.chunks[branch].range(chunks.clone()).collect(),
-                    placement: self.branches[branch].pending_placement(),
-                }
-            }
-            Op::UnflushedLost { branch, epoch } => self.apply_unflushed_lost(*branch, *epoch),
-            Op::LossAcceptanceExpired { branch, epoch } => {
-                return Response::Internal(self.apply_loss_acceptance_expired(*branch, *epoch));
-            }
-            _ => unreachable!("the caller matched the variant"),
-        })
+impl Apply for Attach {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        // `check_ticket` recognizes the holder, and maintenance sessions must still open a held volume.
+        HoldRule::Free
     }
 
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        state.apply_attach(at, self)
+    }
+}
+
+impl Apply for Detach {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        state.apply_detach(at, self.branch, self.epoch, self.clean)
+    }
+}
+
+impl Apply for Release {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        state.apply_release(at, self.branch, self.epoch)
+    }
+}
+
+impl Apply for Propose {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        state.apply_propose(at, self.branch, self.epoch, &self.changes)
+    }
+}
+
+impl Apply for Created {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        let branch = self.branch;
+        let chunks = self.first_chunk..self.end_chunk;
+        let Some(row) = state.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        if row.epoch != self.epoch || row.session.is_none() {
+            return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
+        }
+        if row.pending_placement() == Some(self.placement) {
+            state.apply_created(at, branch, chunks.clone(), &self.failed, &self.replacements);
+        }
+        MetaResponse::Created {
+            configurations: state.chunks[&branch].range(chunks).collect(),
+            placement: state.branches[&branch].pending_placement(),
+        }
+    }
+}
+
+impl Apply for UnflushedLost {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> MetaResponse {
+        state.apply_unflushed_lost(self.branch, self.epoch)
+    }
+}
+
+impl Apply for LossAcceptanceExpired {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        state.apply_loss_acceptance_expired(self.branch, self.epoch)
+    }
+}
+
+impl MetaState {
     /// Returns the branch that a volume reference denotes.
     pub fn resolve(&self, volume: &VolumeRef) -> Option<BranchId> {
         match volume {
@@ -107,9 +149,9 @@ impl MetaState {
         }
     }
 
-    fn apply_attach(&mut self, at: u64, request: &AttachRequest<'_>) -> MetaResponse {
-        let Some(branch) = self.resolve(request.volume) else {
-            return refused(self.unresolved(request.volume));
+    fn apply_attach(&mut self, at: u64, request: &Attach) -> MetaResponse {
+        let Some(branch) = self.resolve(&request.volume) else {
+            return refused(self.unresolved(&request.volume));
         };
         if self.is_frozen(branch) {
             return refused(MetaRefusal::Frozen);
@@ -132,7 +174,7 @@ impl MetaState {
             return refused(MetaRefusal::Shrinking { job });
         }
         match request.kind {
-            SessionKind::Guest if row.phase == Phase::Creating => return refused(MetaRefusal::NotReady),
+            SessionKind::Guest if row.phase() == Phase::Creating => return refused(MetaRefusal::NotReady),
             SessionKind::Maintenance if row.assigned != Some(request.node) => {
                 return refused(MetaRefusal::OldEpoch { epoch: current });
             }
@@ -169,9 +211,9 @@ impl MetaState {
     }
 
     /// Admits a guest by its ticket alone. Epochs cannot tell the two devices of a migration apart.
-    fn attach_migratable(&mut self, at: u64, branch: BranchId, request: &AttachRequest<'_>) -> MetaResponse {
+    fn attach_migratable(&mut self, at: u64, branch: BranchId, request: &Attach) -> MetaResponse {
         let row = &self.branches[&branch];
-        let export = match request.volume {
+        let export = match &request.volume {
             VolumeRef::Name(export) if self.resolve_ticket(export).is_some() => export,
             _ => return refused(MetaRefusal::Superseded { epoch: row.epoch, node: NO_NODE }),
         };
@@ -181,13 +223,13 @@ impl MetaState {
     }
 
     /// Returns whether a new guest has presented the ticket of a published or held volume, and refuses one that has not.
-    fn check_ticket(&self, branch: BranchId, request: &AttachRequest<'_>) -> Result<bool, MetaRefusal> {
+    fn check_ticket(&self, branch: BranchId, request: &Attach) -> Result<bool, MetaRefusal> {
         let row = &self.branches[&branch];
         let is_new_guest = request.kind == SessionKind::Guest && request.after.is_none();
         if !is_new_guest {
             return Ok(false);
         }
-        if matches!(request.volume, VolumeRef::Name(name) if self.resolve_ticket(name).is_some()) {
+        if matches!(&request.volume, VolumeRef::Name(name) if self.resolve_ticket(name).is_some()) {
             return Ok(true);
         }
         if let Some(hold) = self.hold(row.volume) {
@@ -209,7 +251,7 @@ impl MetaState {
         &mut self,
         at: u64,
         branch: BranchId,
-        request: &AttachRequest<'_>,
+        request: &Attach,
         permitted: bool,
         forced: bool,
     ) -> MetaResponse {
@@ -280,7 +322,7 @@ impl MetaState {
     ///
     /// A session does not block if it is dead. That is the case if its node runs a newer process, or if its
     /// node is marked down and no other node reaches it over the data network.
-    fn blocking_holder(&self, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
+    fn blocking_holder(&self, branch: BranchId, request: &Attach) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
         let held = |node, live| MetaRefusal::AttachedElsewhere {
             node,
@@ -306,11 +348,11 @@ impl MetaState {
 
     /// Refuses a new guest that would fence one that has yet to reconnect. Like a session, that guest loses the volume
     /// only if its node is down and unreachable.
-    fn expected_elsewhere(&self, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
+    fn expected_elsewhere(&self, branch: BranchId, request: &Attach) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
         let (node, _) = self.reported_guest(branch)?;
         let is_new = request.kind == SessionKind::Guest && request.after.is_none();
-        let is_local = node == request.node || row.guests[0].is_some_and(|(last, _)| last == request.node);
+        let is_local = node == request.node || row.guests()[0].is_some_and(|(last, _)| last == request.node);
         let live = !self.node_down(node);
         let name = self.node_name(node);
         let refusal =
@@ -322,7 +364,6 @@ impl MetaState {
     pub(crate) fn supersede_current_epoch(&mut self, branch: BranchId) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         row.note_guest(NO_NODE, row.epoch.next().unwrap_or(row.epoch));
-        self.mark_dirty(Key::Branch(branch));
     }
 
     /// Records a newer process number of the node.
@@ -331,7 +372,6 @@ impl MetaState {
         if process > row.process {
             row.process = process;
             row.changes += 1;
-            self.mark_dirty(Key::Node(node));
         }
     }
 
@@ -447,7 +487,7 @@ impl MetaState {
         changes: &[ChunkChange],
     ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
-        let copies = row.class.copies;
+        let copies = row.class.copies();
         let current = row.epoch == epoch && row.session.is_some();
         let mut decided: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut tally = Tally::default();
@@ -484,10 +524,7 @@ impl MetaState {
         let is_found = tally.stale.keys().any(|(_, cause)| cause.0 == ChangeCause::LostFlushed);
         let is_healed = !tally.in_sync.is_empty() && self.chunks[&branch].unhealthy() == 0;
         let row = self.branches.get_mut(&branch).expect("the caller has looked it up");
-        let has_outdated = is_found || (row.has_outdated && !is_healed);
-        if std::mem::replace(&mut row.has_outdated, has_outdated) != has_outdated {
-            self.mark_dirty(Key::Branch(branch));
-        }
+        row.has_outdated = is_found || (row.has_outdated && !is_healed);
     }
 
     fn log_tally(&mut self, at: u64, branch: BranchId, tally: Tally) {
@@ -496,7 +533,7 @@ impl MetaState {
             self.log_stale(at, branch, drive, chunks, cause.0);
         }
         for (drive, chunks) in tally.in_sync {
-            self.log_event(at, EventKind::InSync { branch, name: name.clone(), drive, chunks });
+            self.log_event(at, EventKind::InSync { name: name.clone(), drive, chunks });
         }
     }
 
@@ -536,11 +573,10 @@ impl MetaState {
         }
         let row = self.branches.get_mut(&branch).expect("looked up above");
         if remaining == 0 {
-            row.phase = Phase::Ready;
+            row.set_phase(Phase::Ready);
         } else if relocated > 0 {
             row.placement += 1;
         }
-        self.mark_dirty(Key::Branch(branch));
         self.set_chunks(at, branch, &new);
         let name = self.branch_name(branch);
         if relocated > 0 {
@@ -599,40 +635,6 @@ impl MetaState {
             && drives
                 .iter()
                 .all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.rolled_back))
-    }
-
-    /// Records a session's report of bad blocks in the event log.
-    pub(crate) fn apply_corruption_report(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        report: Corruption,
-    ) -> MetaResponse {
-        // Reports about a branch that has been deleted since are dropped.
-        if self.branches.contains_key(&branch) {
-            let name = self.branch_name(branch);
-            let event = match report {
-                Corruption::Drive { drive, found, repaired } => {
-                    EventKind::BadBlocks { name, drive, found, repaired }
-                }
-                Corruption::Unrecoverable { blocks, first_offset: first } => {
-                    EventKind::BlocksLost { name, blocks, first }
-                }
-            };
-            self.log_event(at, event);
-        }
-        MetaResponse::Ok
-    }
-
-    /// Records the result of a verification. Returns false if the branch has been deleted.
-    pub(crate) fn apply_verified(&mut self, at: u64, branch: BranchId, differing: &[DriveId]) -> bool {
-        let Some(row) = self.branches.get_mut(&branch) else { return false };
-        let known = std::mem::replace(&mut row.differing, differing.to_vec());
-        self.mark_dirty(Key::Branch(branch));
-        for &drive in differing.iter().filter(|drive| !known.contains(drive)) {
-            self.log_event(at, EventKind::ReplicaDiffers { name: self.branch_name(branch), drive });
-        }
-        true
     }
 
     /// Returns the branches that have a session on the node.

@@ -1,8 +1,8 @@
 //! The state of sessions, as their nodes' heartbeats report it.
 
-use crate::core::branches::rows::Branch;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::Branch;
 use proto::BranchId;
 use proto::control::{RemoteSession, SessionKind, SessionState, SessionStatus};
 use schema::v1;

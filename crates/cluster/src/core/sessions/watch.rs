@@ -9,12 +9,11 @@
 
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
-use crate::core::membership::rows::Node;
 use crate::core::sessions::limits::SentLimits;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{AckedList, Node, RetentionListsAcked};
 use proto::access::AccessList;
 use proto::control::{NodeSummary, WatchUpdate};
 use proto::{
@@ -209,8 +208,8 @@ impl Core {
         }
         if !self.is_in_flight(ProposalKey::ListsAcked) {
             let acks = std::iter::from_fn(|| self.watch.acks.pop_first()).take(ACK_BATCH);
-            let lists = acks.map(|((drive, branch), index)| (drive, branch, index)).collect();
-            self.propose_internal(ProposalKey::ListsAcked, Op::RetentionListsAcked { lists });
+            let lists = acks.map(|((drive, branch), index)| AckedList { drive, branch, index }).collect();
+            self.propose_internal(ProposalKey::ListsAcked, RetentionListsAcked { lists }.into());
         }
         self.watch.acks_due = (!self.watch.acks.is_empty()).then_some(self.now + ACK_DELAY);
     }
@@ -460,7 +459,7 @@ fn degraded_chunks(state: &MetaState, branch: BranchId) -> Vec<ChunkIndex> {
     let Some(chunks) = state.chunks(branch).filter(|chunks| chunks.unhealthy() > 0) else {
         return Vec::new();
     };
-    let copies = state.branches()[&branch].class.copies;
+    let copies = state.branches()[&branch].class.copies();
     let degraded =
         chunks.indexed_runs().filter(|(_, run)| run.first.number.0 > 0 && !is_healthy(&run.first, copies));
     degraded.flat_map(|(first, run)| first..first + run.chunks).map(ChunkIndex).collect()

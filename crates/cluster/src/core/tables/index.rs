@@ -4,7 +4,8 @@
 //! `MetaState::rebuild_index` derives it from scratch. `MetaState::check` verifies that both agree.
 
 use crate::core::branches::layouts::{LayoutRuns, Layouts, count_replicas};
-use crate::core::branches::rows::Snapshot;
+use crate::stored::Snapshot;
+use crate::stored::move_job::MoveKind;
 use proto::work::ViewMap;
 use proto::{BranchId, Configuration, DriveId, Generation, Generations, JobId, NodeId, RequestId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +60,7 @@ pub struct Index {
     /// The running flatten or shrink job of each branch.
     pub jobs: BTreeMap<BranchId, JobId>,
     /// Running drain and balance jobs.
-    pub moves: BTreeSet<JobId>,
+    pub moves: BTreeMap<JobId, MoveKind>,
 }
 
 impl Index {
@@ -72,7 +73,7 @@ impl Index {
             of_branch.points.insert(generation);
             return true;
         }
-        if row.hidden {
+        if row.is_hidden() {
             self.hidden.insert(key);
         } else {
             of_branch.visible.insert(generation);

@@ -1,77 +1,130 @@
 //! The volumes that users may open with NBD over TCP. The nodes enforce the grants.
 
-use super::{AccessEvent, User};
+use super::{Leader, conclude};
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Command;
-use crate::core::tables::Key;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::features::projects;
+use crate::registry::Registry;
 use crate::state::MetaState;
+use crate::stored::{Grant, User, VolumeGrant, VolumeRevoke};
 use proto::VolumeId;
-use proto::access::{AccessList, Grant, UserAccess};
+use proto::access::{self, AccessList, UserAccess};
 use proto::names::project_of;
+use proto::text::text_if;
+use schema::access::{AccessEvent, AccessRefusal};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::roles::Role;
 use schema::roles::privileges::OPEN_WITHOUT_GRANT;
+use schema::v1;
 use std::collections::BTreeMap;
 
-/// Sets whether the user's grant is read-only, or with `None` removes it. Returns an event if that is a change.
-pub(super) fn apply_grant(
-    state: &mut MetaState,
-    volume: &str,
-    user: &str,
-    read_only: Option<bool>,
-) -> Result<Option<AccessEvent>, AdminRefusal> {
-    let volume = volume.to_owned();
-    let user = user.to_owned();
-    let Some((id, _)) = state.volume_named(&volume) else {
-        return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume });
-    };
-    let is_change = state.access.set_grant(user.clone(), id, read_only)?;
-    // The volume becomes a Kubernetes claim, which may wait long for its first pod.
-    if read_only.is_some() && is_provisioner(state, &user) {
-        projects::end_unintended_expiry(state, id);
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    registry.command::<VolumeGrant>();
+    registry.command::<VolumeRevoke>();
+}
+
+impl Apply for VolumeGrant {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    Ok(is_change.then_some(match read_only {
-        Some(read_only) => AccessEvent::Granted { volume, user, read_only },
-        None => AccessEvent::Revoked { volume, user },
-    }))
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let VolumeGrant { volume, user, read_only } = self.clone();
+        let id = check_names(state, &volume, &user)?;
+        let before = state.features.access.grants.insert((id, user.clone()), Grant { read_only });
+        // The volume becomes a Kubernetes claim, which may wait long for its first pod.
+        if is_provisioner(state, &user) {
+            projects::end_unintended_expiry(state, id);
+        }
+        if before == Some(Grant { read_only }) {
+            return Ok(AdminResponse::Done);
+        }
+        conclude(state, at, AccessEvent::Granted { volume, user, read_only })
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (format!("{} user/{}", self.volume, self.user), text_if(self.read_only, "read-only"))
+    }
+}
+
+impl Apply for VolumeRevoke {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let VolumeRevoke { volume, user } = self.clone();
+        let id = check_names(state, &volume, &user)?;
+        if state.features.access.grants.remove(&(id, user.clone())).is_none() {
+            return Ok(AdminResponse::Done);
+        }
+        conclude(state, at, AccessEvent::Revoked { volume, user })
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (format!("{} user/{}", self.volume, self.user), String::new())
+    }
+}
+
+/// Checks that the volume and the user exist, and returns the volume's ID.
+fn check_names(state: &MetaState, volume: &str, user: &str) -> Result<VolumeId, AdminRefusal> {
+    let Some((id, _)) = state.volume_named(volume) else {
+        return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume.into() });
+    };
+    if !state.access().users.contains_key(user) {
+        return Err(AccessRefusal::NoUser { name: user.into() }.into());
+    }
+    Ok(id)
 }
 
 fn is_provisioner(state: &MetaState, name: &str) -> bool {
-    state.access.users().get(name).is_some_and(|user| user.role.role == Role::Provisioner)
+    state.access().users.get(name).is_some_and(|user| user.role.role == Role::Provisioner)
 }
 
 /// Grants a new volume to the provisioner that has created it.
 pub(crate) fn grant_to_creator(state: &mut MetaState, command: &Command, response: &Response) {
-    if let Response::Admin(Ok(AdminResponse::VolumeCreated { volume })) = response
-        && let Some(name) = command.caller.as_deref().and_then(|caller| caller.strip_prefix("user/"))
+    let caller = command.caller.as_ref().and_then(|caller| caller.name.as_deref());
+    if let Some(name) = caller.and_then(|caller| caller.strip_prefix("user/"))
         && is_provisioner(state, name)
+        && let Response::Admin(Ok(output)) = response
+        && let Ok(created) = output.get::<v1::VolumeCreated>()
     {
-        state.access.set_grant(name.into(), *volume, Some(false)).expect("the user exists");
-        state.mark_dirty(Key::Access);
+        state.features.access.grants.insert((VolumeId(created.id), name.into()), Grant { read_only: false });
     }
 }
 
 /// Removes the grants for an erased volume.
 pub(crate) fn forget_grants(state: &mut MetaState, volume: VolumeId) {
-    if state.access.forget_volume(volume) {
-        state.mark_dirty(Key::Access);
+    for (user, _) in grants_for(state, volume) {
+        state.features.access.grants.remove(&(volume, user));
     }
 }
 
 /// Returns the users that have a grant for the volume, each with whether it is read-only.
 pub fn grants_for(state: &MetaState, volume: VolumeId) -> Vec<(String, bool)> {
-    state
-        .access
-        .grants()
-        .iter()
-        .filter_map(|(user, grants)| Some((user.clone(), *grants.get(&volume)?)))
-        .collect()
+    let onwards = state.access().grants.range((volume, String::new())..);
+    let own = onwards.take_while(|((id, _), _)| *id == volume);
+    own.map(|((_, user), grant)| (user.clone(), grant.read_only)).collect()
 }
 
-/// Returns the volumes that a user may open, each with whether it may only read.
-fn effective_grants(state: &MetaState, name: &str, user: &User) -> BTreeMap<VolumeId, bool> {
-    let mut grants = state.access.grants().get(name).cloned().unwrap_or_default();
+/// The volumes that one user may open, each with whether it may only read.
+type Openable = BTreeMap<VolumeId, bool>;
+
+/// Adapts a user's stored grants to its role.
+fn effective_grants(state: &MetaState, user: &User, mut grants: Openable) -> Openable {
     let rights = &user.role;
     if let Some(project) = rights.project.as_deref().filter(|_| rights.role == Role::Provisioner) {
         // It received most of its grants by creating the volumes, so an administrator would not think of revoking them.
@@ -86,16 +139,22 @@ fn effective_grants(state: &MetaState, name: &str, user: &User) -> BTreeMap<Volu
 
 /// Returns the nodes and users whose connections a node accepts.
 pub fn access_list(state: &MetaState) -> AccessList {
+    let tables = state.access();
+    let mut by_user = BTreeMap::<&str, Openable>::new();
+    for ((volume, user), grant) in &tables.grants {
+        by_user.entry(user.as_str()).or_default().insert(*volume, grant.read_only);
+    }
     let grant = |(volume, read_only): (VolumeId, bool)| {
-        Some(Grant { volume, name: state.volumes.get(&volume)?.name.clone(), read_only })
+        Some(access::Grant { volume, name: state.volumes.get(&volume)?.name.clone(), read_only })
     };
     let user = |(name, user): (&String, &User)| {
-        let grants = effective_grants(state, name, user).into_iter().filter_map(grant).collect();
-        UserAccess { name: name.clone(), key: user.key, grants }
+        let stored = by_user.remove(name.as_str()).unwrap_or_default();
+        let grants = effective_grants(state, user, stored).into_iter().filter_map(grant).collect();
+        UserAccess { name: name.clone(), key: user.key.0, grants }
     };
     AccessList {
-        nodes: state.nodes.iter().map(|(id, node)| (*id, node.identity)).collect(),
-        removed: state.access.removed_nodes().clone(),
-        users: state.access.users().iter().map(user).collect(),
+        nodes: state.nodes.iter().map(|(id, node)| (*id, node.identity.0)).collect(),
+        removed: tables.trust.removed_nodes.0.clone(),
+        users: tables.users.iter().map(user).collect(),
     }
 }

@@ -1,11 +1,8 @@
-//! Registers the calls in `backups.proto` and `records.proto`, and `CancelJob`.
+//! Registers the calls in `backups.proto` and `backup_daemons.proto`.
 //!
 //! The handlers see the earlier changes of their dry run, because a policy may name a repository that the run adds.
 
-use super::plan::never_cached;
-use super::records::calls::{commit_records, committed};
-use super::{Leader, coverage, jobs, policies, repositories, results, review};
-use crate::core::calls::finish;
+use super::{Leader, coverage, daemons, jobs, policies, repositories, results, review};
 use crate::registry::Registry;
 use schema::rpc;
 
@@ -14,7 +11,7 @@ macro_rules! register_read {
     ($registry:ident, $method:path, $read:path) => {{
         use $crate::features::backups::context::BackupContext;
         let handler = $registry.read($method, |view, call, request| {
-            $read(&BackupContext::checked(view.core, view.state, call)?, request)
+            $read(&BackupContext::new(view.core, view.state, Some(call)), request)
         });
         handler.sees_dry_run();
     }};
@@ -23,11 +20,15 @@ macro_rules! register_read {
 /// Registers a `fn(&BackupContext, Request) -> Result<Plan>`.
 macro_rules! register_plan {
     ($registry:ident, $method:path, $decide:path) => {{
+        use $crate::features::backups::context::BackupContext;
         use $crate::features::backups::plan;
         let handler = $registry.change(
             $method,
-            |_, cx, call, request| plan::commit_once(cx, call, |cx| $decide(cx, request)),
-            plan::never_cached,
+            |_, cx, call, request| {
+                let cx = &BackupContext::new(cx.core, cx.state, Some(call));
+                $decide(cx, request)?.into_reply()
+            },
+            plan::accepted,
         );
         handler.sees_dry_run();
     }};
@@ -37,8 +38,8 @@ pub(crate) use {register_plan, register_read};
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     register_read!(registry, rpc::ListRepositories, repositories::list_repositories);
-    registry.read(rpc::ShowRepositoryAccess, repositories::show_repository_access).sees_dry_run();
-    registry.read(rpc::ShowMetadataKey, repositories::show_metadata_key).sees_dry_run();
+    register_read!(registry, rpc::ShowRepositoryAccess, repositories::show_repository_access);
+    register_read!(registry, rpc::ShowMetadataKey, repositories::show_metadata_key);
     register_plan!(registry, rpc::AddRepository, repositories::add_repository);
     register_plan!(registry, rpc::SetRepository, repositories::set_repository);
     register_plan!(registry, rpc::RemoveRepository, repositories::remove_repository);
@@ -66,9 +67,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     register_plan!(registry, rpc::VerifyBackups, jobs::verify_backups);
     register_plan!(registry, rpc::PruneBackups, jobs::prune_backups);
     register_plan!(registry, rpc::DeleteBackups, jobs::delete_backups);
-    registry.change(rpc::DiscardRecord, jobs::discard_record, never_cached).sees_dry_run();
-    register_plan!(registry, rpc::SubmitWork, jobs::submit_work);
-    registry.change(rpc::CancelJob, jobs::cancel_job, finish::done).sees_dry_run();
 
-    registry.change(rpc::CommitRecords, commit_records, committed);
+    register_plan!(registry, rpc::SubmitWork, daemons::submit_work);
+    registry.change(rpc::CommitBackupRows, daemons::commit_rows, daemons::committed);
 }

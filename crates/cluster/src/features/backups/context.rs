@@ -7,9 +7,10 @@ use crate::features::{rewind, volumes};
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
-use schema::backups::{Catalog, CatalogEntry, Lineage, Records, RepositoryConfig, RepositoryStatus};
+use schema::backups::state::{BackupState, BackupTables};
 use schema::refusal::AdminRefusal;
 use schema::roles::privileges::Privilege;
+use schema::rows::{Catalog, CatalogEntry, Lineage, RepositoryConfig, RepositoryStatus, VolumeStatus};
 use schema::tiers::plan::Inventory;
 use schema::v1;
 use std::cell::OnceCell;
@@ -19,13 +20,14 @@ use std::collections::BTreeMap;
 pub struct BackupContext<'a> {
     pub core: &'a Core,
     pub state: &'a MetaState,
-    pub records: &'a Records,
+    pub tables: &'a BackupTables,
     /// The cluster's clock in Unix milliseconds.
     pub now_ms: u64,
     /// `None` for the leader's own decisions, which are not restricted.
     call: Option<&'a Call>,
     /// The volume that continues each lineage, by its hash.
     owners: OnceCell<BTreeMap<String, VolumeId>>,
+    backups: OnceCell<BackupState>,
 }
 
 /// Returns the refusal of a malformed argument.
@@ -44,22 +46,21 @@ pub fn check_name(name: &str) -> Result<()> {
 }
 
 impl<'a> BackupContext<'a> {
-    /// Returns a context in which an unreadable record appears to be absent.
     pub fn new(core: &'a Core, state: &'a MetaState, call: Option<&'a Call>) -> Self {
         BackupContext {
             core,
             state,
-            records: state.backups(),
+            tables: state.backups(),
             now_ms: core.stamp_ms(),
             call,
             owners: OnceCell::new(),
+            backups: OnceCell::new(),
         }
     }
 
-    /// Returns the context of a call. Fails while any record is unreadable, because the decision may depend on it.
-    pub fn checked(core: &'a Core, state: &'a MetaState, call: &'a Call) -> Result<Self> {
-        state.backups().check_readable()?;
-        Ok(BackupContext::new(core, state, Some(call)))
+    /// Returns the tables together with the tasks. Most checks of the scheduler need no task, and so decode none.
+    pub fn backups(&self) -> &BackupState {
+        self.backups.get_or_init(|| super::backup_state(self.state))
     }
 
     /// See [`Call::require`].
@@ -90,7 +91,7 @@ impl<'a> BackupContext<'a> {
     }
 
     /// Returns whether the name in `status` no longer denotes the volume that was backed up.
-    pub fn is_misplaced(&self, status: &schema::backups::VolumeStatus) -> bool {
+    pub fn is_misplaced(&self, status: &VolumeStatus) -> bool {
         let current = self.state.volume_named(&status.volume).map(|(id, _)| id.0);
         current.is_none()
             || status.last.as_ref().is_some_and(|last| last.volume_id != 0 && Some(last.volume_id) != current)
@@ -106,7 +107,7 @@ impl<'a> BackupContext<'a> {
     pub fn owner(&self, backup: &CatalogEntry) -> Option<&str> {
         let entry =
             |(id, lineage): (&str, &Lineage)| Some((Lineage::hash(&lineage.id), VolumeId(id.parse().ok()?)));
-        let owners = self.owners.get_or_init(|| self.records.named().filter_map(entry).collect());
+        let owners = self.owners.get_or_init(|| self.tables.named().filter_map(entry).collect());
         let id = owners
             .get(&backup.lineage)
             .copied()
@@ -138,7 +139,7 @@ impl<'a> BackupContext<'a> {
 
     /// Returns the name of a repository that exists. Without a `name`, the cluster must have only one.
     pub fn repository(&self, name: Option<&str>) -> Result<String> {
-        let names = Vec::from_iter(self.records.named::<RepositoryConfig>().map(|(name, _)| name));
+        let names = Vec::from_iter(self.tables.named::<RepositoryConfig>().map(|(name, _)| name));
         let refusal = |message: &str| Failure::new(ErrorCode::UNKNOWN_REPOSITORY, message);
         let failure = match (name, &names[..]) {
             (Some(name), _) if names.contains(&name) => return Ok(name.into()),
@@ -157,12 +158,12 @@ impl<'a> BackupContext<'a> {
     }
 
     pub fn catalogs(&self, repository: &str) -> impl Iterator<Item = &'a Catalog> {
-        self.records.values::<Catalog>().filter(move |catalog| catalog.repository == repository)
+        self.tables.values::<Catalog>().filter(move |catalog| catalog.repository == repository)
     }
 
     /// Returns the IDs of the repository's damaged backups.
     pub fn damaged(&self, repository: &str) -> &'a [String] {
-        self.records.find::<RepositoryStatus>(repository).map_or(&[], |status| &status.damaged)
+        self.tables.find::<RepositoryStatus>(repository).map_or(&[], |status| &status.damaged)
     }
 
     pub fn volume(&self, id: VolumeId) -> v1::VolumeSummary {
@@ -197,7 +198,7 @@ impl<'a> BackupContext<'a> {
     }
 
     pub fn inventory(&self) -> Inventory {
-        Inventory { records: self.records.clone(), volumes: self.volumes(), timeline: self.state.timeline() }
+        Inventory { records: super::backup_state(self.state), volumes: self.volumes() }
     }
 
     /// Refuses a volume that must not lose its local data. A deletion has exactly the same conditions.

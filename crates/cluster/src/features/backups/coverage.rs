@@ -2,7 +2,8 @@
 
 use super::context::BackupContext;
 use crate::core::calls::call::Result;
-use schema::backups::{Catalog, CatalogEntry, METADATA_PREFIX, Policy};
+use schema::backups::METADATA_PREFIX;
+use schema::rows::{BackupPolicy, Catalog, CatalogEntry};
 use schema::v1::{self, CoverageState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +33,7 @@ pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Cover
     let mut owned = BTreeMap::new();
     let mut absent = BTreeMap::new();
     for catalog in
-        cx.records.values::<Catalog>().filter(|catalog| !catalog.volume.starts_with(METADATA_PREFIX))
+        cx.tables.values::<Catalog>().filter(|catalog| !catalog.volume.starts_with(METADATA_PREFIX))
     {
         let damaged = cx.damaged(&catalog.repository);
         for backup in catalog.backups.iter().filter(|backup| cx.sees(backup) && !damaged.contains(&backup.id))
@@ -49,13 +50,13 @@ pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Cover
     let mut volumes = cx.volumes();
     volumes.retain(|volume| cx.contains(&volume.name));
     let mut policies = BTreeMap::<String, Vec<String>>::new();
-    for (name, policy) in cx.records.named::<Policy>() {
+    for (name, policy) in cx.tables.named::<BackupPolicy>() {
         for volume in policy.selected_volumes(&volumes) {
             policies.entry(volume).or_default().push(name.into());
         }
     }
-    let overdue = cx.records.overdue_backups(cx.now_ms);
-    let failed = cx.records.failed_backups().map(|status| status.volume.as_str());
+    let overdue = cx.backups().overdue_backups(cx.now_ms);
+    let failed = cx.tables.failed_backups().map(|status| status.volume.as_str());
     let behind = BTreeSet::from_iter(overdue.iter().filter_map(|case| case.volume).chain(failed));
     let rows = volumes.iter().map(|volume| {
         let name = volume.name.as_str();
@@ -64,7 +65,7 @@ pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Cover
         let is_late =
             overdue.iter().any(|case| case.volume.is_none() && policies.iter().any(|own| own == case.policy));
         let state = match newest {
-            _ if !Policy::can_select(volume) => CoverageState::Exempt,
+            _ if !BackupPolicy::can_select(volume) => CoverageState::Exempt,
             _ if policies.is_empty() => CoverageState::Unprotected,
             _ if is_late || behind.contains(name) => CoverageState::Behind,
             None => CoverageState::Waiting,

@@ -1,26 +1,24 @@
-//! The calls that start and cancel backups, restores, drills and the upkeep of repositories.
+//! The calls that start backups, restores, drills and the upkeep of repositories.
 
-use super::Leader;
 use super::context::{BackupContext, check_name, invalid};
-use super::plan::{Plan, find_receipt};
-use crate::core::calls::call::{Call, Reply, Result};
+use super::plan::Plan;
+use crate::core::calls::call::Result;
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::calls::scope::changes_readers;
-use crate::features::backups::records::RecordRefusal;
 use crate::features::projects;
-use crate::registry::Context;
 use errors::{ErrorCode, Failure, exit};
+use proto::VolumeId;
 use proto::names::project_of;
-use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
-use schema::backups::{
-    BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work,
+use schema::backups::Retention;
+use schema::properties::Property;
+use schema::roles::privileges::{COPY_OUT, DIRECT_BACKUPS};
+use schema::rows::task_work::Work;
+use schema::rows::{
+    BackupWork, CatalogEntry, DeleteWork, DrillWork, MetadataWork, Owner, PruneWork, RestoreWork, VerifyWork,
 };
-use schema::properties::{Owner, Property};
-use schema::refusal::AdminRefusal;
-use schema::roles::privileges::{CANCEL_CLUSTER_JOB, COPY_OUT, DIRECT_BACKUPS};
-use schema::v1::{self, EventKind, SnapshotName};
-use std::collections::{BTreeMap, BTreeSet};
+use schema::v1::{self, SnapshotName};
+use std::collections::BTreeSet;
 
 /// The most backups and restores that the operators of one project can have queued or running.
 const PENDING_MAX: usize = 256;
@@ -36,7 +34,7 @@ fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
         Some(project_of(volume).unwrap_or_default())
     }
     let projects = BTreeSet::from_iter(works.iter().map(project));
-    let pending = cx.records.pending_tasks().filter(|task| projects.contains(&project(&task.work))).count();
+    let pending = cx.backups().pending_tasks().filter(|task| projects.contains(&project(&task.work))).count();
     if pending + works.len() > PENDING_MAX && cx.require(DIRECT_BACKUPS).is_err() {
         return Err(invalid(
             format!("a project can have at most {PENDING_MAX} unfinished backups and restores"),
@@ -86,7 +84,7 @@ pub fn start_backup<'a>(cx: &'a BackupContext, request: v1::StartBackupRequest) 
         }
         works = vec![backup(Vec::from_iter(names), None)];
     }
-    works.extend(metadata.then_some(Work::Metadata { repository, only_new_keys: false }));
+    works.extend(metadata.then_some(Work::Metadata(MetadataWork { repository, only_new_keys: false })));
     if works.is_empty() {
         return Err(invalid("there is nothing to back up", "name at least one volume"));
     }
@@ -206,77 +204,5 @@ pub fn prune_backups<'a>(cx: &'a BackupContext, request: v1::PruneBackupsRequest
 pub fn delete_backups<'a>(cx: &'a BackupContext, request: v1::DeleteBackupsRequest) -> Result<Plan<'a>> {
     let repository = cx.repository(request.repository.as_deref())?;
     request.backups.iter().try_for_each(|id| check_name(id))?;
-    Ok(Plan::new(cx).start([Work::Delete { repository, backups: request.backups }]))
-}
-
-/// Cancels a task of the backup daemons, and passes any other job on to the core.
-pub fn cancel_job(
-    _: &mut Leader,
-    cx: &mut Context,
-    call: &Call,
-    request: v1::CancelJobRequest,
-) -> Result<Reply<v1::Done>> {
-    if find_receipt(cx.state, call).is_some() {
-        return Ok(Reply::Now(v1::Done {}));
-    }
-    let job = JobId(request.id);
-    let Some(task) = cx.state.backups().task(job) else {
-        return crate::core::jobs::calls::cancel(cx, call, job).map(Reply::Propose);
-    };
-    let cx = &BackupContext::checked(cx.core, cx.state, call)?;
-    if !matches!(
-        task.work,
-        Work::Restore(_) | Work::Backup(BackupWork { policy: None, take_over: false, .. })
-    ) {
-        cx.require(CANCEL_CLUSTER_JOB)?;
-    }
-    if task.state.has_ended() {
-        return Err(AdminRefusal::JobFinished {
-            name: job.to_string(),
-            state: task.state.to_api().to_string(),
-        });
-    }
-    Plan::new(cx).cancel(task).into_reply(call)
-}
-
-pub fn submit_work<'a>(cx: &'a BackupContext, request: v1::SubmitWorkRequest) -> Result<Plan<'a>> {
-    let work = serde_json::from_str(&request.work)
-        .map_err(|error| RecordRefusal::Invalid { problem: error.to_string() })?;
-    if cx.records.is_paused() && matches!(work, Work::Tier(_)) {
-        return Err(invalid(
-            "standbys and lifecycle rules are paused, because the metadata was restored",
-            "blockctl recovery review",
-        ));
-    }
-    let mut plan = Plan::new(cx).start([work]);
-    // The request has a hash map, whose order must not decide which conflict is reported.
-    for (key, version) in BTreeMap::from_iter(request.expected) {
-        if super::record(cx.state, &key).map_or(0, |record| record.version) != version {
-            return Err(RecordRefusal::Conflict { key }.into());
-        }
-        plan = plan.depend_on(key);
-    }
-    Ok(request.put.into_iter().fold(plan, |plan, (key, value)| plan.write(key, Some(value))))
-}
-
-pub fn discard_record(
-    _: &mut Leader,
-    cx: &mut Context,
-    call: &Call,
-    request: v1::NameRequest,
-) -> Result<Reply<v1::Accepted>> {
-    if let Some(accepted) = find_receipt(cx.state, call) {
-        return Ok(Reply::Now(accepted));
-    }
-    let cx = &BackupContext::new(cx.core, cx.state, Some(call));
-    let key = request.name;
-    if !cx.records.unreadable().contains(&key) {
-        return Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such unreadable record: {key}"))
-            .fix("blockctl status")
-            .into());
-    }
-    Plan::new(cx)
-        .report(EventKind::RecordDiscarded, format!("Discarded the unreadable record {key}"))
-        .write(key, None)
-        .into_reply(call)
+    Ok(Plan::new(cx).start([Work::Delete(DeleteWork { repository, backups: request.backups })]))
 }

@@ -1,36 +1,75 @@
-//! Repositories, backups and their policies. `features/tiers/` builds on the same records and plans.
+//! Repositories, backups and their policies. `features/tiers/` builds on the same tables and plans.
 //!
 //! The leader validates and authorizes each call, and decides what is due and what is idle. These decisions are
 //! functions of a `BackupContext`: the replicated state, the cluster's clock and the caller. A change becomes a `Plan`,
 //! which is one Raft command. The backup daemons only carry out the tasks that plans contain.
 //!
-//! A plan fails with a conflict if a record that it depends on has changed before it is applied. Otherwise it also
-//! stores a receipt with its response. In both cases, the dispatcher runs the handler again, which then makes a new plan
-//! or finds the receipt.
+//! A plan fails with a conflict if a row that it depends on has changed before it is applied. The dispatcher then runs the
+//! handler again, which makes a new plan.
+//!
+//! `backup_daemons.proto` has the daemons' view, and `docs/decisions/0041-backups.md` the reasons.
+//!
+//! # Invariants
+//!
+//! - Every write of a shared row raises its version, even if the value stays the same.
+//! - Only existing volumes, including those in the trash, have a hold or an activity.
+//! - Only a guest with the current ticket has a session of a held volume.
 
+mod activity;
 pub(super) mod calls;
+mod commands;
 pub(super) mod context;
 mod coverage;
+mod daemons;
 mod jobs;
 pub(super) mod plan;
 mod policies;
-pub mod records;
 mod repositories;
 mod results;
 mod review;
 mod schedule;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub use self::records::commands::{activity, backups, is_paused, record, records};
-pub(crate) use self::records::commands::{apply_commit, forget_use, note_activity, put_record, restart_age};
+pub use self::activity::activity;
+pub(crate) use self::activity::{forget_use, note_activity, restart_age};
 
 use self::context::BackupContext;
 use self::schedule::BackupScheduler;
+use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Context, Feature, Phase, Registry, View};
-use proto::Time;
-use schema::backups::Policy;
+use crate::state::MetaState;
+use crate::stored::{Activity, BackupChange};
+use proto::{Time, VolumeId};
+use schema::backups::state::{BackupState, BackupTables, Task};
+use schema::rows::{BackupPolicy, TaskWork};
+use schema::table::Table;
 use schema::v1;
+
+schema::tables! {
+    /// This feature's part of the replicated state.
+    pub(crate) struct Tables in "backups" {
+        shared: BackupTables,
+        activities: Table<VolumeId, Activity>,
+    }
+}
+
+/// Returns the rows of backups, standbys, tiers and the read cache.
+pub fn backups(state: &MetaState) -> &BackupTables {
+    &state.features.backups.shared
+}
+
+/// Returns those rows together with the tasks, the timeline and the pause. It decodes every task, so it is too slow to
+/// be called for each event or each volume.
+pub fn backup_state(state: &MetaState) -> BackupState {
+    BackupState {
+        tables: backups(state).clone(),
+        tasks: state.jobs().values().filter_map(Task::of).map(|task| (task.id, task)).collect(),
+        timeline: state.timeline(),
+        is_paused: state.is_paused(),
+    }
+}
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
@@ -40,6 +79,9 @@ pub(crate) struct Leader {
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
+        registry.command::<BackupChange>();
+        registry.job::<TaskWork>();
+        registry.hooks(&Reactions);
         calls::register(registry);
     }
 
@@ -53,11 +95,21 @@ impl Feature for Leader {
         self.scheduler.next_wake()
     }
 
-    /// metad adds the warnings that need its measurements, and those that follow from the records alone.
+    /// metad adds the warnings that need its measurements, and those that follow from the [`BackupState`] alone.
     fn health(&self, view: &View, checks: &mut Vec<v1::HealthCheck>) {
         let cx = &BackupContext::new(view.core, view.state, None);
         checks.extend(review::warning(cx));
         checks.extend(policies::uncovered(cx));
-        checks.extend(Policy::claims_warning(cx.records.named::<Policy>(), || cx.volumes()));
+        checks.extend(BackupPolicy::claims_warning(cx.tables.named::<BackupPolicy>(), || cx.volumes()));
+    }
+}
+
+struct Reactions;
+
+impl Hooks for Reactions {
+    fn on(&self, state: &mut MetaState, fact: Fact) {
+        if matches!(fact, Fact::MetadataRestored) {
+            commands::reset_cold_volumes(state);
+        }
     }
 }

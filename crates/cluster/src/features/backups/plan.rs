@@ -1,105 +1,97 @@
-//! Collects the effects of a decision, and turns them into one commit.
+//! Collects the effects of a decision, and turns them into one command.
 
+use super::commands::ROW_MAX;
 use super::context::{BackupContext, invalid};
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::Op;
-use crate::features::backups::records::{Commit, RecordEvent};
-use crate::registry::{Context, View};
-use crate::state::MetaState;
+use crate::registry::View;
+use crate::stored::BackupChange;
 use errors::{ErrorCode, Failure};
-use schema::backups::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskId, TaskState, Work};
-use schema::refusal::AdminRefusal;
+use prost::Message;
+use proto::{JobId, VolumeId};
+use schema::backups::state::{SharedRow, Task};
+use schema::rows::task_work::Work;
+use schema::rows::{DaemonStatus, JobRow, NewEvent, RepositoryConfig};
 use schema::v1;
+use std::collections::BTreeMap;
 
-/// The longest text of an event, in bytes.
-const EVENT_MAX: usize = 1000;
-/// The largest new task, in bytes. The other half of a record's limit is for what a daemon or a cancellation adds.
-const TASK_MAX: usize = 128 << 10;
+/// The largest new task, in bytes. The other half of a row's limit is for what a daemon adds.
+const TASK_MAX: usize = ROW_MAX / 2;
 
-fn receipt_name(call: &Call) -> String {
-    format!("{:032x}", call.stable_id.0)
-}
+/// The name of a table, and of one of its rows.
+type RowKey = (&'static str, String);
 
-/// Returns the response to a call whose plan has been committed, by this attempt or by an earlier one.
-pub fn find_receipt(state: &MetaState, call: &Call) -> Option<v1::Accepted> {
-    let Receipt { message, tasks, .. } = state.backups().value::<Receipt>(&receipt_name(call))?;
-    Some(v1::Accepted { message, jobs: tasks.into_iter().map(|task| task.0).collect() })
-}
-
-/// Responds with the call's receipt. If it has none yet, proposes the plan that `decide` returns.
-pub fn commit_once(
-    cx: &Context,
-    call: &Call,
-    decide: impl for<'a> FnOnce(&'a BackupContext<'a>) -> Result<Plan<'a>>,
-) -> Result<Reply<v1::Accepted>> {
-    if let Some(accepted) = find_receipt(cx.state, call) {
-        return Ok(Reply::Now(accepted));
-    }
-    let cx = &BackupContext::checked(cx.core, cx.state, call)?;
-    decide(cx)?.into_reply(call)
-}
-
-/// The `finish` function of a call that responds only with its receipt. A cached result is then that of a different
-/// call with the same request ID, and must not pass for success.
-pub fn never_cached(_: &View, _: &Call, _: &AdminResponse) -> Result<Option<v1::Accepted>> {
-    Err(AdminRefusal::OutcomeUnknown)
+/// The `finish` function of a call that proposes a plan.
+pub fn accepted(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::Accepted>> {
+    Ok(Some(output.get::<v1::Committed>()?.accepted.unwrap_or_default()))
 }
 
 #[must_use]
 pub struct Plan<'a> {
     cx: &'a BackupContext<'a>,
-    commit: Commit,
+    /// The command, still without the three fields below.
+    change: BackupChange,
+    /// The version that each of these rows must have.
+    expected: BTreeMap<RowKey, u64>,
+    /// The last value that the plan has given to each row, or `None` to delete the row.
+    writes: BTreeMap<RowKey, Option<v1::BackupRow>>,
     works: Vec<Work>,
-    message: String,
 }
 
 impl<'a> Plan<'a> {
     pub fn new(cx: &'a BackupContext<'a>) -> Plan<'a> {
-        Plan { cx, commit: Commit::default(), works: Vec::new(), message: String::new() }
+        Plan::with_commit(cx, v1::BackupCommit::default())
     }
 
-    /// Returns the number of records that the plan writes or deletes, without its new tasks.
+    /// Returns a plan that includes a daemon's commit.
+    pub fn with_commit(cx: &'a BackupContext<'a>, commit: v1::BackupCommit) -> Plan<'a> {
+        let last_job = cx.state.header().last_job;
+        let change = BackupChange { commit, last_job, is_plan: true, ..BackupChange::default() };
+        Plan { cx, change, expected: BTreeMap::new(), writes: BTreeMap::new(), works: Vec::new() }
+    }
+
+    /// Returns the number of rows that were passed to [`Plan::put`] or [`Plan::delete`].
     pub fn writes(&self) -> usize {
-        self.commit.writes.len()
+        self.writes.len()
     }
 
-    /// Makes the plan fail if the record with this key changes before the plan is applied.
-    pub fn depend_on(mut self, key: String) -> Self {
-        let version = super::record(self.cx.state, &key).map_or(0, |record| record.version);
-        self.commit.expected.insert(key, version);
+    /// Makes the plan fail if this row changes before the plan is applied.
+    pub fn depend_on<T: SharedRow>(mut self, name: &str) -> Self {
+        self.expected.insert((T::NAME, name.into()), self.cx.tables.version::<T>(name));
         self
     }
 
-    /// Writes a record in its stored form, or with `None`, deletes it.
-    pub fn write(mut self, key: String, value: Option<String>) -> Self {
-        self.commit.writes.insert(key.clone(), value);
-        self.depend_on(key)
+    pub fn put<T: SharedRow>(mut self, name: &str, value: &T) -> Self {
+        self.writes.insert((T::NAME, name.into()), Some(value.to_row(name)));
+        self.depend_on::<T>(name)
     }
 
-    pub fn put<T: Record>(self, name: &str, value: &T) -> Self {
-        self.write(T::key(name), Some(value.encode()))
-    }
-
-    pub fn delete<T: Record>(self, name: &str) -> Self {
-        self.write(T::key(name), None)
+    pub fn delete<T: SharedRow>(mut self, name: &str) -> Self {
+        self.writes.insert((T::NAME, name.into()), None);
+        self.depend_on::<T>(name)
     }
 
     /// Ends the hold of a volume.
-    pub fn release(mut self, volume: proto::VolumeId) -> Self {
-        self.commit.holds.insert(volume, None);
+    pub fn release(mut self, volume: VolumeId) -> Self {
+        self.change.commit.holds.push(v1::HoldChange { volume: volume.0, ..v1::HoldChange::default() });
+        self
+    }
+
+    /// Ends the pause after a restore of the metadata, if the cluster is paused.
+    pub fn resume(mut self) -> Self {
+        self.change.resume = self.cx.state.is_paused();
         self
     }
 
     /// Sets the sentence of the response.
-    pub fn respond(self, message: String) -> Self {
-        Plan { message, ..self }
+    pub fn respond(mut self, message: String) -> Self {
+        self.change.message = message;
+        self
     }
 
     /// Sets the sentence of the response, and adds it to the event log.
     pub fn report(mut self, kind: v1::EventKind, message: String) -> Self {
-        let text = message[..message.floor_char_boundary(EVENT_MAX)].replace(char::is_control, " ");
-        self.commit.event = Some(RecordEvent { kind: kind.to_string(), text, is_warning: false });
+        self.change.commit.event = Some(NewEvent::info(kind, &message));
         self.respond(message)
     }
 
@@ -111,53 +103,54 @@ impl<'a> Plan<'a> {
 
     /// Like [`Plan::start`], but skips the work whose previous task has not ended.
     pub fn start_unless_pending(self, works: impl IntoIterator<Item = Work>) -> Self {
-        let pending = Vec::from_iter(self.cx.records.pending_tasks().map(|task| &task.work));
+        let pending = Vec::from_iter(self.cx.backups().pending_tasks().map(|task| &task.work));
         self.start(works.into_iter().filter(|work| !pending.contains(&work)))
     }
 
-    /// Cancels a task. One that was claimed ends only after a daemon has cleaned up.
-    pub fn cancel(self, task: &Task) -> Self {
-        let mut task = Task { cancel: true, ..task.clone() };
-        // These kinds have changed records on submission, which a daemon must undo.
-        if task.claims == 0 && !matches!(task.work, Work::Tier(_) | Work::Connect { .. }) {
-            task.state = TaskState::Cancelled;
-            task.ended_ms = self.cx.now_ms;
-        }
-        self.put(&task.id.record_name(), &task)
+    /// Cancels a task, unless it ends before the plan is applied.
+    pub fn cancel(mut self, task: &Task) -> Self {
+        self.change.cancel.push(task.id);
+        self
     }
 
-    /// Proposes the plan with a receipt for `call`. The handler then runs again, and must use [`find_receipt`].
-    pub fn into_reply<R>(self, call: &Call) -> Result<Reply<R>> {
-        let commit = self.into_commit(Some(&receipt_name(call)))?;
-        Ok(Reply::Plan(Op::Records(commit)))
+    /// Proposes the plan for a call whose `finish` function is [`accepted`].
+    pub fn into_reply(self) -> Result<Reply<v1::Accepted>> {
+        Ok(Reply::Plan(self.into_change()?.into()))
     }
 
-    /// Numbers the tasks, adds the receipt with this name, and validates the result.
-    pub fn into_commit(mut self, receipt: Option<&str>) -> Result<Commit> {
-        let BackupContext { state, records, now_ms, .. } = *self.cx;
-        if !self.works.is_empty() && records.values::<DaemonStatus>().all(|daemon| daemon.stopped) {
+    /// Returns the command. Fails if a new task is too large, or if no daemon could run it.
+    pub fn into_change(mut self) -> Result<BackupChange> {
+        let BackupContext { state, tables, now_ms, .. } = *self.cx;
+        if !self.works.is_empty() && tables.values::<DaemonStatus>().all(|daemon| daemon.stopped) {
             let fix = "on each node: systemctl start blockd-backup; in a development cluster: blockctl dev up --backup";
             return Err(Failure::new(ErrorCode::NO_BACKUP_DAEMON, "no node runs the backup daemon")
                 .fix(fix)
                 .into());
         }
-        let last = state.header().last_job;
-        let tasks = Vec::from_iter((last + 1..).map(TaskId).take(self.works.len()));
-        for (id, work) in tasks.iter().zip(std::mem::take(&mut self.works)) {
-            self = work.repository().map(RepositoryConfig::key).into_iter().fold(self, Plan::depend_on);
+        for work in std::mem::take(&mut self.works) {
+            if let Some(repository) = work.repository() {
+                self = self.depend_on::<RepositoryConfig>(repository);
+            }
             let identify = |name: &String| Some((name.clone(), state.volume_named(name)?.0.0));
             let volume_ids = work.volumes().iter().filter_map(identify).collect();
-            let task = Task { volume_ids, ..Task::new(*id, work, now_ms) }.encode();
-            if task.len() > TASK_MAX {
+            // The task gets its ID when the command is applied.
+            let row = JobRow { volume_ids, ..Task::new(JobId(0), work, now_ms).row };
+            if row.encoded_len() > TASK_MAX {
                 return Err(invalid("the request is too large for one job", "name fewer objects at once"));
             }
-            self = self.write(Task::key(&id.record_name()), Some(task));
+            self.change.start.push(row);
         }
-        if let Some(name) = receipt {
-            let receipt =
-                Receipt { message: self.message.clone(), tasks, uptime_ms: self.cx.core.uptime_ms() };
-            self = self.put(name, &receipt);
+        let id = |(table, name): RowKey| v1::BackupRowId { table: table.into(), name };
+        let commit = &mut self.change.commit;
+        for (key, version) in self.expected {
+            commit.expected.push(v1::ExpectedRow { row: Some(id(key)), version });
         }
-        self.commit.check().map(|()| self.commit)
+        for (key, row) in self.writes {
+            match row {
+                Some(row) => commit.put.push(row),
+                None => commit.delete.push(id(key)),
+            }
+        }
+        Ok(self.change)
     }
 }

@@ -8,9 +8,13 @@ use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
 use proto::text::{count, format_date};
 use schedule::calendar::{HOUR, MINUTE};
-use schema::backups::{
-    BackupWork, DrillResult, DrillWork, Drills, Hooks, Policy, PolicyStatus, Record, RepositoryConfig,
-    Schedule, Task, VolumeStatus, Work, volume_record_name,
+use schema::backups::guard::is_in_future;
+use schema::backups::state::Task;
+use schema::backups::{Schedule, volume_record_name};
+use schema::rows::task_work::Work;
+use schema::rows::{
+    BackupPolicy, BackupWork, DrillResult, DrillWork, Drills, Hooks, MetadataWork, PolicyStatus,
+    RepositoryConfig, VolumeStatus,
 };
 use schema::v1::{self, EventKind};
 use std::collections::BTreeSet;
@@ -18,15 +22,15 @@ use std::collections::BTreeSet;
 /// A plan starts no more backups or drills after this many volumes, which keeps its commit below the limit of 1 MiB.
 const TASKS_MAX: usize = 600;
 
-fn find<'a>(cx: &'a BackupContext, name: &str) -> Result<&'a Policy> {
+fn find<'a>(cx: &'a BackupContext, name: &str) -> Result<&'a BackupPolicy> {
     let missing = || {
         Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} does not exist"))
             .fix("blockctl backup policy list")
     };
-    Ok(cx.records.find(name).ok_or_else(missing)?)
+    Ok(cx.tables.find(name).ok_or_else(missing)?)
 }
 
-fn spec(name: &str, policy: &Policy) -> v1::BackupPolicySpec {
+fn spec(name: &str, policy: &BackupPolicy) -> v1::BackupPolicySpec {
     let hooks = policy.hooks.as_ref();
     let drills = policy.drills.as_ref();
     v1::BackupPolicySpec {
@@ -51,21 +55,21 @@ fn spec(name: &str, policy: &Policy) -> v1::BackupPolicySpec {
 fn results(cx: &BackupContext, repository: &str, volume: String) -> v1::SelectedVolume {
     let name = volume_record_name(repository, &volume);
     let status: VolumeStatus =
-        cx.records.value(&name).filter(|status| !cx.is_misplaced(status)).unwrap_or_default();
+        cx.tables.value(&name).filter(|status| !cx.is_misplaced(status)).unwrap_or_default();
     v1::SelectedVolume {
         volume,
         backup: status.last.map(|backup| backup.to_api(cx.damaged(repository))),
         failure: status.failure.map(|failure| failure.message),
-        drill: cx.records.find(&name).map(DrillResult::to_api),
+        drill: cx.tables.find(&name).map(DrillResult::to_api),
     }
 }
 
 pub fn list_backup_policies(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::BackupPolicies> {
-    let backups = cx.records.overdue_backups(cx.now_ms);
-    let drills = cx.records.overdue_drills(cx.now_ms);
+    let backups = cx.backups().overdue_backups(cx.now_ms);
+    let drills = cx.backups().overdue_drills(cx.now_ms);
     let volumes = cx.volumes();
-    let policies = cx.records.named::<Policy>().map(|(name, policy)| {
-        let run: PolicyStatus = cx.records.value(name).unwrap_or_default();
+    let policies = cx.tables.named::<BackupPolicy>().map(|(name, policy)| {
+        let run: PolicyStatus = cx.tables.value(name).unwrap_or_default();
         let selected = policy.selected_volumes(&volumes).into_iter();
         v1::BackupPolicy {
             spec: Some(spec(name, policy)),
@@ -79,7 +83,7 @@ pub fn list_backup_policies(cx: &BackupContext, _: v1::ListRequest) -> Result<v1
     Ok(v1::BackupPolicies { policies: policies.collect() })
 }
 
-fn parse(cx: &BackupContext, spec: v1::BackupPolicySpec) -> Result<Policy> {
+fn parse(cx: &BackupContext, spec: v1::BackupPolicySpec) -> Result<BackupPolicy> {
     let schedule = |text: &str| {
         Schedule::parse(text).map_err(|error| invalid(error.to_string(), "correct the schedule"))
     };
@@ -106,7 +110,7 @@ fn parse(cx: &BackupContext, spec: v1::BackupPolicySpec) -> Result<Policy> {
         command: spec.drill_command,
         timeout_ms: spec.drill_timeout_ms.unwrap_or(HOUR),
     };
-    Ok(Policy {
+    Ok(BackupPolicy {
         repository: cx.repository(spec.repository.as_deref())?,
         volumes: spec.volumes,
         selector: spec.selector,
@@ -139,7 +143,7 @@ pub fn set_backup_policy<'a>(cx: &'a BackupContext, request: v1::SetBackupPolicy
     let message =
         format!("{verb} backup policy {name}, which now selects {volumes}. It next runs at {next}.");
     Ok(Plan::new(cx)
-        .depend_on(RepositoryConfig::key(&policy.repository))
+        .depend_on::<RepositoryConfig>(&policy.repository)
         .put(&name, &policy)
         .report(EventKind::BackupPolicyCreated, message))
 }
@@ -149,7 +153,7 @@ pub fn delete_backup_policy<'a>(cx: &'a BackupContext, request: v1::NameRequest)
     find(cx, name)?;
     let message = format!("Deleted backup policy {name}; its backups and snapshots were kept");
     Ok(Plan::new(cx)
-        .delete::<Policy>(name)
+        .delete::<BackupPolicy>(name)
         .delete::<PolicyStatus>(name)
         .report(EventKind::BackupPolicyDeleted, message))
 }
@@ -161,19 +165,18 @@ pub fn run_backup_policy<'a>(cx: &'a BackupContext, request: v1::NameRequest) ->
     Ok(backups(cx, name, policy, new_run(cx, name, policy), &[]))
 }
 
-fn new_run(cx: &BackupContext, name: &str, policy: &Policy) -> PolicyStatus {
+fn new_run(cx: &BackupContext, name: &str, policy: &BackupPolicy) -> PolicyStatus {
     let volumes = policy.selected_volumes(&cx.volumes());
-    let mut old: PolicyStatus = cx.records.value(name).unwrap_or_default();
-    old.covered.retain(|id| cx.state.any_volume(VolumeId(*id)).is_some());
-    old.covered.extend(volumes.iter().filter_map(|name| Some(cx.state.volume_named(name)?.0.0)));
-    PolicyStatus { run_ms: cx.now_ms, unsubmitted: volumes.len(), volumes, ..old }
+    let mut old: PolicyStatus = cx.tables.value(name).unwrap_or_default();
+    old.covered.retain(|id| cx.state.any_volume(*id).is_some());
+    old.covered.extend(volumes.iter().filter_map(|name| Some(cx.state.volume_named(name)?.0)));
+    PolicyStatus { run_ms: cx.now_ms, unsubmitted: volumes.len() as u64, volumes, ..old }
 }
 
 /// Warns of the volumes that a policy has backed up, and that none selects now.
 pub fn uncovered(cx: &BackupContext) -> Option<v1::HealthCheck> {
-    let covered = BTreeSet::from_iter(
-        cx.records.values::<PolicyStatus>().flat_map(|run| &run.covered).copied().map(VolumeId),
-    );
+    let covered =
+        BTreeSet::from_iter(cx.tables.values::<PolicyStatus>().flat_map(|run| &run.covered).copied());
     let is_in_service = |id: &VolumeId| {
         cx.state.volumes().contains_key(id)
             && cx.state.hold(*id).is_none()
@@ -181,7 +184,7 @@ pub fn uncovered(cx: &BackupContext) -> Option<v1::HealthCheck> {
     };
     let volumes = Vec::from_iter(covered.into_iter().filter(is_in_service).map(|id| cx.volume(id)));
     let selected = BTreeSet::from_iter(
-        cx.records.values::<Policy>().flat_map(|policy| policy.selected_volumes(&volumes)),
+        cx.tables.values::<BackupPolicy>().flat_map(|policy| policy.selected_volumes(&volumes)),
     );
     let names =
         Vec::from_iter(volumes.into_iter().map(|volume| volume.name).filter(|name| !selected.contains(name)));
@@ -194,7 +197,7 @@ pub fn release_from_backups<'a>(cx: &'a BackupContext, request: v1::NameRequest)
     let name = request.name;
     let volume = [cx.volume(crate::core::calls::lookup::find_volume(cx.state, &name)?)];
     if let Some((policy, _)) =
-        cx.records.named::<Policy>().find(|(_, policy)| !policy.selected_volumes(&volume).is_empty())
+        cx.tables.named::<BackupPolicy>().find(|(_, policy)| !policy.selected_volumes(&volume).is_empty())
     {
         return Err(invalid(
             format!("backup policy {policy} still selects volume {name}"),
@@ -203,8 +206,8 @@ pub fn release_from_backups<'a>(cx: &'a BackupContext, request: v1::NameRequest)
     }
     let mut plan = Plan::new(cx)
         .respond(format!("Volume {name} no longer needs a backup policy; its backups were kept"));
-    for mut run in cx.records.all::<PolicyStatus>() {
-        if run.value.covered.remove(&volume[0].id) {
+    for mut run in cx.tables.all::<PolicyStatus>() {
+        if run.value.covered.remove(&VolumeId(volume[0].id)) {
             plan = plan.put(&run.name, &run.value);
         }
     }
@@ -215,7 +218,7 @@ pub fn release_from_backups<'a>(cx: &'a BackupContext, request: v1::NameRequest)
 fn backups<'a>(
     cx: &'a BackupContext,
     name: &str,
-    policy: &Policy,
+    policy: &BackupPolicy,
     mut run: PolicyStatus,
     queued: &[&Work],
 ) -> Plan<'a> {
@@ -229,10 +232,12 @@ fn backups<'a>(
             ..BackupWork::default()
         })
     };
-    let rest = run.volumes.split_off(run.volumes.len().saturating_sub(run.unsubmitted));
+    let remaining = usize::try_from(run.unsubmitted).unwrap_or(usize::MAX);
+    let rest = run.volumes.split_off(run.volumes.len().saturating_sub(remaining));
     let groups = if policy.group && !rest.is_empty() { vec![rest] } else { cx.by_guest(&rest) };
     // The metadata goes first, because it holds the keys of the encrypted volumes.
-    let mut works = vec![Work::Metadata { repository: policy.repository.clone(), only_new_keys: true }];
+    let mut works =
+        vec![Work::Metadata(MetadataWork { repository: policy.repository.clone(), only_new_keys: true })];
     let mut submitted = 0;
     let mut unsubmitted = 0;
     for members in groups {
@@ -240,13 +245,13 @@ fn backups<'a>(
             submitted += members.len();
             works.push(backup(&members));
         } else {
-            unsubmitted += members.len();
+            unsubmitted += members.len() as u64;
         }
         // This order leaves whole groups at the end of the list, where the next plan continues.
         run.volumes.extend(members);
     }
     works.retain(|work| !queued.contains(&work));
-    let mut plan = Plan::new(cx).depend_on(Policy::key(name)).start(works);
+    let mut plan = Plan::new(cx).depend_on::<BackupPolicy>(name).start(works);
     if unsubmitted > 0 {
         plan = plan.respond(format!(
             "The backups of {unsubmitted} more volumes follow; blockctl job list shows them"
@@ -256,14 +261,17 @@ fn backups<'a>(
 }
 
 /// Starts the policy's backups or drills if they are due. A run that was missed is made up for once.
-pub fn due<'a>(cx: &'a BackupContext, name: &str, policy: &Policy) -> Option<Plan<'a>> {
+pub fn due<'a>(cx: &'a BackupContext, name: &str, policy: &BackupPolicy) -> Option<Plan<'a>> {
     let never = PolicyStatus::default();
-    let run = cx.records.find(name).unwrap_or(&never);
+    let run = cx.tables.find(name).unwrap_or(&never);
     let is_due = |time: Option<u64>| time.is_some_and(|time| time <= cx.now_ms);
     if run.unsubmitted > 0 || is_due(policy.next_run_ms(run, cx.now_ms)) {
         // Runs must not pile up behind a slow backup.
-        let queued =
-            cx.records.pending_tasks().filter(|task| task.claims == 0 && !task.cancel).map(|task| &task.work);
+        let queued = cx
+            .backups()
+            .pending_tasks()
+            .filter(|task| task.attempts.claims == 0 && !task.cancel_requested)
+            .map(|task| &task.work);
         let run = if run.unsubmitted > 0 { run.clone() } else { new_run(cx, name, policy) };
         Some(backups(cx, name, policy, run, &Vec::from_iter(queued)))
     } else if is_due(policy.next_drill_ms(run, cx.now_ms)) {
@@ -273,7 +281,12 @@ pub fn due<'a>(cx: &'a BackupContext, name: &str, policy: &Policy) -> Option<Pla
     }
 }
 
-fn drills<'a>(cx: &'a BackupContext, name: &str, policy: &Policy, run: &PolicyStatus) -> Option<Plan<'a>> {
+fn drills<'a>(
+    cx: &'a BackupContext,
+    name: &str,
+    policy: &BackupPolicy,
+    run: &PolicyStatus,
+) -> Option<Plan<'a>> {
     let drills = policy.drills.as_ref()?;
     let repository = &policy.repository;
     let mut tested = Vec::from_iter(run.volumes.iter().map(|volume| results(cx, repository, volume.clone())));
@@ -281,7 +294,7 @@ fn drills<'a>(cx: &'a BackupContext, name: &str, policy: &Policy, run: &PolicySt
     // Drills wait for the backups that started at the same time, which may be a volume's first.
     let is_own =
         |task: &Task| matches!(&task.work, Work::Backup(work) if work.policy.as_deref() == Some(name));
-    if tested.len() < run.volumes.len() && cx.records.pending_tasks().any(is_own) {
+    if tested.len() < run.volumes.len() && cx.backups().pending_tasks().any(is_own) {
         return None;
     }
     let due_ms = policy.next_drill_ms(run, cx.now_ms)?;
@@ -294,14 +307,12 @@ fn drills<'a>(cx: &'a BackupContext, name: &str, policy: &Policy, run: &PolicySt
             bwlimit: policy.bwlimit,
         })
     };
-    let started = Vec::from_iter(
-        cx.records
-            .values::<Task>()
-            .filter(|task| !task.state.has_ended() || task.created_ms >= due_ms)
-            .map(|task| &task.work),
-    );
+    // An ended job may stay listed for years. If a wrong clock has dated it, it must not stand in for every later drill.
+    let is_of_this_run = |task: &Task| task.created_ms >= due_ms && !is_in_future(task.created_ms, cx.now_ms);
+    let started = cx.backups().tasks.values().filter(|task| !task.has_ended() || is_of_this_run(task));
+    let started = Vec::from_iter(started.map(|task| &task.work));
     let mut works = tested.into_iter().map(drill).filter(|work| !started.contains(&work));
-    let plan = Plan::new(cx).depend_on(Policy::key(name)).start(works.by_ref().take(TASKS_MAX));
+    let plan = Plan::new(cx).depend_on::<BackupPolicy>(name).start(works.by_ref().take(TASKS_MAX));
     // The drills stay due until all have been started.
     let drill_ms = if works.next().is_none() { cx.now_ms } else { run.drill_ms };
     Some(plan.put(name, &PolicyStatus { drill_ms, ..run.clone() }))

@@ -2,14 +2,16 @@
 
 use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
-use crate::core::calls::call::{Call, Result};
-use crate::registry::View;
+use crate::core::calls::call::Result;
 use errors::{ErrorCode, Failure, exit};
-use schema::backups::{
-    Catalog, METADATA_PREFIX, MetadataKey, Policy, ProposedAccess, Records, RepositoryConfig,
-    RepositorySecret, RepositoryStatus, Task, Work, volume_record_name,
+use schema::backups::state::{BackupState, Task};
+use schema::backups::{METADATA_PREFIX, volume_record_name};
+use schema::rows::task_work::Work;
+use schema::rows::{
+    BackupPolicy, Catalog, ColdVolume, ConnectWork, MetadataKey, Need, ProposedAccess, RepositoryConfig,
+    RepositorySecret, RepositoryStatus, ScanWork, Standby, StandbySource, TierConfig,
 };
-use schema::tiers::{ColdVolume, Standby, StandbySource, Tier, TierConfig};
+use schema::tiers::Tier;
 use schema::v1::{self, EventKind};
 
 /// The durations of S3 Object Lock. A lock cannot be shortened, so a typing error must not last beyond ten years.
@@ -17,8 +19,8 @@ const LOCK_RANGE_MS: std::ops::RangeInclusive<u64> = 10_000..=3653 * 86_400_000;
 
 pub fn list_repositories(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Repositories> {
     let describe = |(name, config): (&str, &RepositoryConfig)| {
-        let status: RepositoryStatus = cx.records.value(name).unwrap_or_default();
-        let lacking = cx.records.lacking(&schema::backups::Need::Repository(name.into())).into_iter();
+        let status: RepositoryStatus = cx.tables.value(name).unwrap_or_default();
+        let lacking = cx.tables.lacking(&Need::repository(name)).into_iter();
         v1::Repository {
             name: name.into(),
             url: config.url.clone(),
@@ -41,8 +43,8 @@ pub fn list_repositories(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::R
         }
     };
     Ok(v1::Repositories {
-        repositories: cx.records.named().map(describe).collect(),
-        metadata_key_exported: cx.records.find::<MetadataKey>("").map(|key| key.exported),
+        repositories: cx.tables.named().map(describe).collect(),
+        metadata_key_exported: cx.tables.find::<MetadataKey>("").map(|key| key.exported),
     })
 }
 
@@ -52,16 +54,13 @@ fn load(cx: &BackupContext, name: Option<&str>) -> Result<(RepositoryConfig, Rep
         Failure::new(ErrorCode::UNKNOWN_REPOSITORY, format!("the cluster has no key for repository {name}"))
             .fix("remove the repository, and add it again")
     };
-    Ok(cx.records.value(&name).zip(cx.records.value(&name)).ok_or_else(missing)?)
+    Ok(cx.tables.value(&name).zip(cx.tables.value(&name)).ok_or_else(missing)?)
 }
 
-/// Works even while a record is unreadable, because the key lets an administrator restore without the cluster.
 pub fn show_repository_access(
-    view: &View,
-    call: &Call,
+    cx: &BackupContext,
     request: v1::ShowRepositoryAccessRequest,
 ) -> Result<v1::RepositoryAccess> {
-    let cx = &BackupContext::new(view.core, view.state, Some(call));
     let (config, RepositorySecret { key, access_key_id, secret_access_key, .. }) =
         load(cx, request.repository.as_deref())?;
     Ok(v1::RepositoryAccess {
@@ -80,7 +79,7 @@ pub fn show_repository_access(
 pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryRequest) -> Result<Plan<'a>> {
     let v1::AddRepositoryRequest { name, access, create, bwlimit, lock_ms, .. } = request;
     check_name(&name)?;
-    if let Some(existing) = cx.records.find::<RepositoryConfig>(&name) {
+    if let Some(existing) = cx.tables.find::<RepositoryConfig>(&name) {
         let failure = Failure::new(ErrorCode::REPOSITORY_IN_USE, format!("repository {name} already exists"))
             .with_exit(exit::CONFLICT);
         return Err(failure.cause(format!("it is at {}", existing.url)).fix("choose another name").into());
@@ -99,7 +98,7 @@ pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryReque
     let plan = Plan::new(cx)
         .put(&name, &RepositoryConfig { bwlimit, lock_ms, added_ms: cx.now_ms, ..config })
         .put(&name, &secret);
-    Ok(plan.start([Work::Connect { repository: name, create }]))
+    Ok(plan.start([Work::Connect(ConnectWork { repository: name, create })]))
 }
 
 /// Refuses credentials in the URLs, which viewers of the cluster can read.
@@ -137,8 +136,8 @@ fn set_address(config: &mut RepositoryConfig, request: &v1::SetRepositoryRequest
 
 pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryRequest) -> Result<Plan<'a>> {
     let name = &request.name;
-    let (mut config, old_secret) = load(cx, Some(name))?;
-    if cx.records.is_connecting(name) {
+    let (mut config, secret) = load(cx, Some(name))?;
+    if cx.backups().is_connecting(name) {
         let failure = Failure::new(
             ErrorCode::REPOSITORY_IN_USE,
             format!("a job is checking the address of repository {name}"),
@@ -147,29 +146,29 @@ pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryReque
     }
     config.bwlimit = request.bwlimit.or(config.bwlimit).filter(|limit| *limit > 0);
     let has_address = set_address(&mut config, &request)?;
-    let mut secret = RepositorySecret { proposed: None, ..old_secret.clone() };
-    if let Some(new) = request.credentials.clone() {
-        secret.access_key_id = new.access_key_id;
-        secret.secret_access_key = new.secret_access_key;
-    }
     if has_address || request.credentials.is_some() {
-        let proposed = Some(Box::new(ProposedAccess { config, secret, force: request.force }));
-        let plan = Plan::new(cx).put(name, &RepositorySecret { proposed, ..old_secret });
-        return Ok(plan.start([Work::Connect { repository: name.clone(), create: false }]));
+        let (access_key_id, secret_access_key) = match request.credentials.clone() {
+            Some(new) => (new.access_key_id, new.secret_access_key),
+            None => (secret.access_key_id.clone(), secret.secret_access_key.clone()),
+        };
+        let proposed =
+            Some(ProposedAccess { config, force: request.force, access_key_id, secret_access_key });
+        let plan = Plan::new(cx).put(name, &RepositorySecret { proposed, ..secret });
+        return Ok(plan.start([Work::Connect(ConnectWork { repository: name.clone(), create: false })]));
     }
     Ok(Plan::new(cx)
         .put(name, &config)
-        .put(name, &secret)
+        .put(name, &RepositorySecret { proposed: None, ..secret })
         .report(EventKind::RepositoryChanged, format!("Changed repository {name}")))
 }
 
 /// Describes everything that still needs the repository `name`.
-fn users(records: &Records, name: &str) -> Vec<String> {
-    let policies = records.named::<Policy>().filter(|(_, policy)| policy.repository == name);
-    let standbys = records.named::<Standby>().filter(|(_, standby)| standby.repository == name);
-    let patterns = records.find::<StandbySource>(name).into_iter().flat_map(|source| &source.patterns);
-    let cold = records.values::<ColdVolume>().filter(|cold| cold.repository == name);
-    let tier = records.find::<TierConfig>(Tier::Cold.as_str()).filter(|tier| tier.location == name);
+fn users(backups: &BackupState, name: &str) -> Vec<String> {
+    let policies = backups.named::<BackupPolicy>().filter(|(_, policy)| policy.repository == name);
+    let standbys = backups.named::<Standby>().filter(|(_, standby)| standby.repository == name);
+    let patterns = backups.find::<StandbySource>(name).into_iter().flat_map(|source| &source.patterns);
+    let cold = backups.values::<ColdVolume>().filter(|cold| cold.repository == name);
+    let tier = backups.find::<TierConfig>(Tier::Cold.as_str()).filter(|tier| tier.location == name);
     // A move to the cold tier chooses its repository only when it runs.
     let may_use =
         |task: &&Task| task.work.repository() == Some(name) || task.work.kind() == v1::JobKind::Archive;
@@ -179,20 +178,20 @@ fn users(records: &Records, name: &str) -> Vec<String> {
         .chain(patterns.map(|pattern| format!("standby {pattern}")))
         .chain(cold.map(|cold| format!("cold volume {}", cold.volume)))
         .chain(tier.map(|_| "the cold tier".into()))
-        .chain(records.pending_tasks().filter(may_use).map(|task| format!("job {}", task.id.job())))
+        .chain(backups.pending_tasks().filter(may_use).map(|task| format!("job {}", task.id)))
         .collect()
 }
 
 /// The scheduler later removes the results of the repository's backups and drills.
 pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = &cx.repository(Some(&request.name))?;
-    let users = users(cx.records, name).join(", ");
+    let users = users(cx.backups(), name).join(", ");
     if !users.is_empty() {
         let failure = Failure::new(ErrorCode::REPOSITORY_IN_USE, format!("repository {name} is in use"));
         let fix = "delete its policies and standbys, recall its cold volumes, unset its tier, and wait for its jobs";
         return Err(failure.cause(format!("it is needed by {users}")).fix(fix).into());
     }
-    let url = cx.records.value::<RepositoryConfig>(name).unwrap_or_default().url;
+    let url = cx.tables.value::<RepositoryConfig>(name).unwrap_or_default().url;
     let plan = Plan::new(cx)
         .delete::<RepositoryConfig>(name)
         .delete::<RepositorySecret>(name)
@@ -207,7 +206,7 @@ pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) ->
 }
 
 pub fn scan_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
-    Ok(Plan::new(cx).start([Work::Scan { repository: cx.repository(Some(&request.name))? }]))
+    Ok(Plan::new(cx).start([Work::Scan(ScanWork { repository: cx.repository(Some(&request.name))? })]))
 }
 
 fn metadata_key(cx: &BackupContext) -> Result<MetadataKey> {
@@ -216,12 +215,10 @@ fn metadata_key(cx: &BackupContext) -> Result<MetadataKey> {
             .cause("it gets one with its first repository")
             .fix("add a repository: blockctl repository add")
     };
-    Ok(cx.records.value::<MetadataKey>("").ok_or_else(missing)?)
+    Ok(cx.tables.value::<MetadataKey>("").ok_or_else(missing)?)
 }
 
-/// Like [`show_repository_access`], works even while a record is unreadable.
-pub fn show_metadata_key(view: &View, call: &Call, _: v1::ListRequest) -> Result<v1::MetadataKey> {
-    let cx = &BackupContext::new(view.core, view.state, Some(call));
+pub fn show_metadata_key(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::MetadataKey> {
     Ok(v1::MetadataKey { key: metadata_key(cx)?.key })
 }
 

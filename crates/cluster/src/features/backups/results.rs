@@ -3,9 +3,7 @@
 use super::context::BackupContext;
 use crate::core::calls::call::Result;
 use schema::backups::health::Overdue;
-use schema::backups::{
-    CatalogEntry, ChunkCacheStats, DaemonStatus, DrillResult, Policy, PolicyStatus, VolumeStatus,
-};
+use schema::rows::{BackupPolicy, CatalogEntry, DaemonStatus, DrillResult, PolicyStatus, VolumeStatus};
 use schema::v1;
 use std::collections::BTreeMap;
 
@@ -22,10 +20,10 @@ pub fn list_latest_backups(
     cx: &BackupContext,
     request: v1::ListByVolumeRequest,
 ) -> Result<v1::LatestBackups> {
-    let state = cx.records;
+    let state = cx.backups();
     let overdue = by_volume(&state.overdue_backups(cx.now_ms));
     let mut rows = BTreeMap::new();
-    for (name, policy) in state.named::<Policy>() {
+    for (name, policy) in state.named::<BackupPolicy>() {
         let volumes = state.find::<PolicyStatus>(name).into_iter().flat_map(|run| &run.volumes);
         rows.extend(volumes.map(|volume| ((&*policy.repository, &**volume), None)));
     }
@@ -83,8 +81,8 @@ pub fn list_backups(cx: &BackupContext, request: v1::ListBackupsRequest) -> Resu
 }
 
 pub fn list_drills(cx: &BackupContext, request: v1::ListByVolumeRequest) -> Result<v1::Drills> {
-    let overdue = by_volume(&cx.records.overdue_drills(cx.now_ms));
-    let drills = cx.records.values::<DrillResult>().filter(|drill| selects(&request, &drill.volume));
+    let overdue = by_volume(&cx.backups().overdue_drills(cx.now_ms));
+    let drills = cx.tables.values::<DrillResult>().filter(|drill| selects(&request, &drill.volume));
     let describe = |drill: &DrillResult| v1::Drill {
         overdue_since_ms: overdue.get(&(&*drill.repository, &*drill.volume)).copied(),
         ..drill.to_api()
@@ -93,20 +91,11 @@ pub fn list_drills(cx: &BackupContext, request: v1::ListByVolumeRequest) -> Resu
 }
 
 pub fn list_backup_daemons(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::BackupDaemons> {
-    let stats = |stats: ChunkCacheStats| v1::CacheStats {
-        bytes: stats.bytes,
-        entries: stats.entries,
-        hit_bytes: stats.hit_bytes,
-        fetched_bytes: stats.fetched_bytes,
-        redis_hit_bytes: stats.redis_hit_bytes,
-        redis_errors: stats.redis_errors,
-        evictions: stats.evictions,
-    };
-    let running = cx.records.named::<DaemonStatus>().filter(|(_, daemon)| !daemon.stopped);
+    let running = cx.tables.named::<DaemonStatus>().filter(|(_, daemon)| !daemon.stopped);
     let daemons = running.map(|(node, daemon)| v1::BackupDaemon {
         node: node.into(),
         socket: daemon.socket.clone(),
-        cache: (daemon.cache != ChunkCacheStats::default()).then(|| stats(daemon.cache)),
+        cache: (daemon.cache != v1::CacheStats::default()).then_some(daemon.cache),
     });
     Ok(v1::BackupDaemons { daemons: daemons.collect() })
 }

@@ -4,17 +4,20 @@ use super::context::{BackupContext, invalid};
 use super::plan::Plan;
 use crate::core::calls::call::Result;
 use crate::core::calls::lookup::find_volume;
-use crate::features::{access, projects, rewind, snapshots};
+use crate::features::{projects, rewind, snapshots};
 use errors::health_codes;
 use proto::VolumeId;
 use proto::text::format_ms;
-use schema::backups::guard::Pause;
-use schema::backups::{Policy, Work};
-use schema::tiers::{Rule, Standby, StandbySource};
+use schema::rows::task_work::Work;
+use schema::rows::{BackupPolicy, Rule, Standby, StandbySource};
 use schema::v1::{self, EventKind, HoldKind};
 
+fn paused_since_ms(cx: &BackupContext) -> Option<u64> {
+    cx.state.recovery().filter(|recovery| recovery.is_paused).map(|recovery| recovery.restored_ms)
+}
+
 pub fn warning(cx: &BackupContext) -> Option<v1::HealthCheck> {
-    let since_ms = Some(cx.records.find::<Pause>("")?.since_ms);
+    let since_ms = Some(paused_since_ms(cx)?);
     let text = "The metadata was restored, so nothing expires and no standby is updated".to_owned();
     let action = "blockctl recovery review, and then blockctl recovery resume".to_owned();
     Some(v1::HealthCheck {
@@ -25,7 +28,7 @@ pub fn warning(cx: &BackupContext) -> Option<v1::HealthCheck> {
 
 /// Returns whether a restore or a drill has ended and has left its volume on hold.
 fn is_left_behind(cx: &BackupContext, volume: &v1::VolumeSummary) -> bool {
-    let mut works = cx.records.pending_tasks().map(|task| &task.work);
+    let mut works = cx.backups().pending_tasks().map(|task| &task.work);
     match volume.hold.as_ref().map(|hold| hold.kind()) {
         Some(HoldKind::Restoring) => {
             !works.any(|work| matches!(work, Work::Restore(work) if work.volume == volume.name))
@@ -79,15 +82,19 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
             format!("snapshot policy show {name}"),
         );
     }
-    for (name, _) in cx.records.named::<Policy>() {
+    for (name, _) in cx.tables.named::<BackupPolicy>() {
         add(format!("backup policy {name}"), "deletes old backups", format!("backup policy show {name}"));
     }
-    for (name, rule) in cx.records.named::<Rule>().filter(|(_, rule)| rule.enabled) {
-        add(format!("lifecycle rule {name}"), &rule.describe(), format!("lifecycle rule disable {name}"));
+    for (name, rule) in cx.tables.named::<Rule>().filter(|(_, rule)| rule.spec.enabled) {
+        add(
+            format!("lifecycle rule {name}"),
+            &rule.spec.describe(),
+            format!("lifecycle rule disable {name}"),
+        );
     }
-    let standbys = cx.records.named::<Standby>().map(|(name, _)| name);
+    let standbys = cx.tables.named::<Standby>().map(|(name, _)| name);
     for name in standbys
-        .chain(cx.records.values::<StandbySource>().flat_map(|source| &source.patterns).map(String::as_str))
+        .chain(cx.tables.values::<StandbySource>().flat_map(|source| &source.patterns).map(String::as_str))
     {
         add(
             format!("standby {name}"),
@@ -96,7 +103,7 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
         );
     }
     review_access(cx, add);
-    Ok(v1::Review { paused_since_ms: cx.records.find::<Pause>("").map(|pause| pause.since_ms), items })
+    Ok(v1::Review { paused_since_ms: paused_since_ms(cx), items })
 }
 
 /// A user, a provider or a token that was removed after the backup is valid again.
@@ -104,22 +111,20 @@ fn review_access(cx: &BackupContext, mut add: impl FnMut(String, &str, String)) 
     for name in cx.state.access().users().keys() {
         add(format!("user {name}"), "has access, even during the pause", format!("user delete {name}"));
     }
-    if let Some(provider) =
-        access::web(cx.state).logins.as_ref().and_then(|logins| logins.site.provider.as_ref())
-    {
+    if let Some(provider) = &cx.state.access().site().provider {
         add(
             format!("provider {}", provider.issuer),
             "admits users, even during the pause",
             "dashboard set --no-oidc".to_owned(),
         );
     }
-    for name in access::web(cx.state).tokens.keys() {
+    for name in cx.state.access().api_tokens().keys() {
         add(format!("token {name}"), "has access, even during the pause", format!("token revoke {name}"));
     }
 }
 
 pub fn resume_cluster<'a>(cx: &'a BackupContext, request: v1::ResumeClusterRequest) -> Result<Plan<'a>> {
-    let mut plan = Plan::new(cx).delete::<Pause>("");
+    let mut plan = Plan::new(cx).resume();
     for name in &request.release {
         let volume = cx.volume(find_volume(cx.state, name)?);
         if !is_left_behind(cx, &volume) {
@@ -130,7 +135,7 @@ pub fn resume_cluster<'a>(cx: &'a BackupContext, request: v1::ResumeClusterReque
         }
         plan = plan.release(VolumeId(volume.id));
     }
-    let resumed = cx.records.is_paused().then(|| "Resumed expiry, lifecycle rules and standbys".to_owned());
+    let resumed = cx.state.is_paused().then(|| "Resumed expiry, lifecycle rules and standbys".to_owned());
     let lines = Vec::from_iter(
         resumed.into_iter().chain(request.release.iter().map(|name| format!("Released volume {name}"))),
     );

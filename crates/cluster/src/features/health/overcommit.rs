@@ -1,7 +1,7 @@
 //! The health checks on the cluster's total capacity: no drives at all, and heavy overcommitment.
 
-use crate::core::branches::rows::Branch;
 use crate::state::MetaState;
+use crate::stored::Branch;
 use errors::health_codes;
 use proto::text::format_size;
 use schema::v1::{Health, HealthCheck};

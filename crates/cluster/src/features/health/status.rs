@@ -6,21 +6,21 @@
 use crate::core::branches::survey::Fault;
 use crate::core::commands::total;
 use crate::core::leader::Core;
-use crate::core::membership::rows::{DownCause, Fill};
 use crate::core::placement::planner::DriveConditions;
 use crate::core::placement::planner::capacity::{Branches, Capacity};
 use crate::core::placement::pools::rules::Placements;
 use crate::features::health::overcommit::{RawSizes, capacity_check};
 use crate::features::health::reports::{report_checks, stall_checks};
 use crate::features::hosts::pools::{media_check, misplaced_check};
+use crate::features::hosts::procedure::maintaining_job;
 use crate::features::keys;
 use crate::registry::View;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::text::{abbreviate, count as counted, format_size};
 use proto::{BranchId, DriveId};
-use schema::procedure::{Claim, Procedure};
 use schema::refusal::AdminRefusal;
+use schema::rows::{DownCause, Fill};
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::BTreeSet;
 
@@ -103,7 +103,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
         provisioned: totals.provisioned,
         resync_left: totals.left,
         resync_rate: totals.rate,
-        rebuild_pace: v1::RebuildPace::from(state.settings().rebuild_pace).into(),
+        rebuild_pace: state.settings().rebuild_pace,
         rebuild_share_percent: core.rebuild_share_percent(state).into(),
         // metad adds the state of the Raft group.
         ..Default::default()
@@ -219,13 +219,13 @@ fn node_checks(
     checks: &mut Vec<HealthCheck>,
 ) {
     for (id, node) in state.nodes() {
-        let Some((since, cause)) = node.down.filter(|_| node.maintenance_ms.is_none()) else { continue };
+        let Some(down) = node.down.filter(|_| node.maintenance_ms.is_none()) else { continue };
         if let Some(left) = core.hold_down_left(state, *id) {
             checks.push(HealthCheck {
                 health: Health::Warn.into(),
                 code: health_codes::NODE_FLAPPING.into(),
                 text: format!("Node {} has gone down {} times in a row", node.name, state.flap_count(*id)),
-                since_ms: Some(since),
+                since_ms: Some(down.since_ms),
                 action: format!(
                     "it will be marked up in {} s if it stays reachable; check its log and network",
                     left.as_millis().div_ceil(1000)
@@ -251,11 +251,11 @@ fn node_checks(
         checks.push(HealthCheck {
             health: Health::Warn.into(),
             code: health_codes::NODE_DOWN.into(),
-            text: match cause {
+            text: match down.cause() {
                 DownCause::Stopped => format!("Node {} was stopped", node.name),
                 DownCause::NoHeartbeat | DownCause::Isolated => format!("Node {} is down", node.name),
             },
-            since_ms: Some(since),
+            since_ms: Some(down.since_ms),
             action,
         });
     }
@@ -291,7 +291,7 @@ fn worst_slice(core: &Core, state: &MetaState, drive: DriveId) -> DriveId {
         let row = &state.drives()[id];
         let bad_blocks = core.may_have_repairs(state, *id);
         let outage = (row.rolled_back, row.down.is_some(), core.is_unserved(state, *id));
-        (outage, row.fill.map(|(fill, _)| (fill, core.space(state, *id).1)), bad_blocks)
+        (outage, row.fill.map(|fill| (fill.level(), core.space(state, *id).1)), bad_blocks)
     };
     state.slices_of(drive).max_by_key(seriousness).unwrap_or(drive)
 }
@@ -339,12 +339,12 @@ fn drive_checks(
                 "is not serving".to_owned(),
                 action.to_owned(),
             ))
-        } else if let Some((fill, since)) = drive.fill {
-            since_ms = Some(since);
+        } else if let Some(fill) = drive.fill {
+            since_ms = Some(fill.since_ms);
             let (capacity, used) = core.space(state, *id);
             let percent = used.saturating_mul(100).div_ceil(capacity.max(1));
             let subject = if state.slices_of(whole).count() > 1 { "has a slice that is" } else { "is" };
-            Some(fill_check(subject, fill, percent, state.settings().full_percent))
+            Some(fill_check(subject, fill.level(), percent, state.settings().full_percent))
         } else if core.may_have_repairs(state, *id) {
             let action = "blockd rewrites each block of which another replica has an intact copy";
             Some((
@@ -360,7 +360,7 @@ fn drive_checks(
             checks.push(HealthCheck {
                 health: health.into(),
                 code: code.into(),
-                text: format!("{name}{} {problem}", state.backups().hardware_note(whole)),
+                text: format!("{name}{} {problem}", state.hardware_note(whole)),
                 since_ms,
                 action,
             });
@@ -389,19 +389,13 @@ fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
         ),
         since_ms: node.maintenance_ms,
         action: match node.maintenance_ms.and_then(|since| maintaining_job(state, since)) {
-            Some(job) => format!("job j{job} ends the maintenance by itself"),
+            Some(job) => format!("job {job} ends the maintenance by itself"),
             None => format!(
                 "its replicas are not rebuilt until you run blockctl node maintenance off {}",
                 node.name
             ),
         },
     })
-}
-
-/// Returns the running procedure that has started a maintenance at `since_ms`.
-fn maintaining_job(state: &MetaState, since_ms: u64) -> Option<u64> {
-    let mut running = state.backups().values::<Procedure>().filter(|job| job.is_running());
-    running.find(|job| job.targets.iter().any(|node| node.claim == Claim::Since(since_ms))).map(|job| job.id)
 }
 
 /// Warns of volumes that have one copy for lack of nodes. An administrator who chose one copy needs no warning.

@@ -11,10 +11,13 @@ use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_node;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::Op;
 use crate::core::membership::nodes::no_node;
 use crate::registry::{Context, Registry, View};
-use proto::{DriveId, NodeId};
+use crate::stored::{
+    Balance, DriveAdd, DriveRemove, DriveRetire, NodeAdd, NodeAdded, NodeDrain, NodeMaintenance, NodeReadmit,
+    NodeRemove, NodeRename,
+};
+use proto::{DriveId, NodeId, PublicKeyId};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::{rpc, v1};
 
@@ -57,22 +60,22 @@ fn add_node(
     _: &Call,
     request: v1::AddNodeRequest,
 ) -> Result<Reply<v1::Node>> {
-    Ok(Reply::Propose(Op::NodeAdd {
+    Ok(Reply::propose(NodeAdd {
         name: request.name,
         zone: request.zone,
         address: request.data_address,
         // Zero lets the first host that enrolls as this node claim it.
-        identity: 0,
+        identity: PublicKeyId(0),
     }))
 }
 
 fn added_node(view: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::Node>> {
-    let AdminResponse::NodeAdded { node, .. } = output else { return Err(AdminRefusal::OutcomeUnknown) };
+    let node = output.get::<NodeAdded>()?.node;
     // By the time of a retry, the node may have been removed.
-    if !view.state.nodes().contains_key(node) {
-        return Err(no_node(*node));
+    if !view.state.nodes().contains_key(&node) {
+        return Err(no_node(node));
     }
-    Ok(Some(node_view(view.core, view.state, *node)))
+    Ok(Some(node_view(view.core, view.state, node)))
 }
 
 fn drain_node(
@@ -82,7 +85,7 @@ fn drain_node(
     request: v1::DrainNodeRequest,
 ) -> Result<Reply<v1::DrainResponse>> {
     let node = find_node(cx.state, &request.node)?;
-    Ok(Reply::Propose(Op::NodeDrain { node, drain: request.drain }))
+    Ok(Reply::propose(NodeDrain { node, drain: request.drain }))
 }
 
 fn remove_node(
@@ -95,7 +98,7 @@ fn remove_node(
     if let Some(until) = cx.core.wait_for_node(cx.state, call, node) {
         return Ok(Reply::Wait(until));
     }
-    Ok(Reply::Propose(Op::NodeRemove { node }))
+    Ok(Reply::propose(NodeRemove { node }))
 }
 
 fn rename_node(
@@ -105,7 +108,7 @@ fn rename_node(
     request: v1::RenameNodeRequest,
 ) -> Result<Reply<v1::Done>> {
     let node = find_node(cx.state, &request.node)?;
-    Ok(Reply::Propose(Op::NodeRename { node, from: cx.state.node_name(node), to: request.to }))
+    Ok(Reply::propose(NodeRename { node, from: cx.state.node_name(node), to: request.to }))
 }
 
 fn readmit_node(
@@ -115,7 +118,7 @@ fn readmit_node(
     request: v1::ReadmitNodeRequest,
 ) -> Result<Reply<v1::Done>> {
     let node = find_node(cx.state, &request.node)?;
-    Ok(Reply::Propose(Op::NodeReadmit { node }))
+    Ok(Reply::propose(NodeReadmit { node }))
 }
 
 fn set_maintenance(
@@ -125,7 +128,7 @@ fn set_maintenance(
     request: v1::SetMaintenanceRequest,
 ) -> Result<Reply<v1::Node>> {
     let node = find_node(cx.state, &request.node)?;
-    Ok(Reply::Propose(Op::NodeMaintenance { node, on: request.on }))
+    Ok(Reply::propose(NodeMaintenance { node, on: request.on }))
 }
 
 fn maintained_node(view: &View, call: &Call, _: &AdminResponse) -> Result<Option<v1::Node>> {
@@ -152,11 +155,13 @@ fn add_drive(
     _: &Call,
     request: v1::AddDriveToNodeRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::DriveAdd {
+    Ok(Reply::propose(DriveAdd {
         node: NodeId(request.node),
         drive: DriveId(request.drive),
         capacity: request.capacity,
         path: request.path,
+        pool: None,
+        media: None,
     }))
 }
 
@@ -166,7 +171,7 @@ fn drain_drive(
     _: &Call,
     request: v1::DrainDriveRequest,
 ) -> Result<Reply<v1::DrainResponse>> {
-    Ok(Reply::Propose(Op::DriveRetire { drive: DriveId(request.drive), retire: request.drain }))
+    Ok(Reply::propose(DriveRetire { drive: DriveId(request.drive), retire: request.drain }))
 }
 
 fn remove_drive(
@@ -175,9 +180,9 @@ fn remove_drive(
     _: &Call,
     request: v1::RemoveDriveRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::DriveRemove { drive: DriveId(request.drive) }))
+    Ok(Reply::propose(DriveRemove { drive: DriveId(request.drive) }))
 }
 
 fn balance(_: &mut Leader, _: &mut Context, _: &Call, _: v1::BalanceRequest) -> Result<Reply<v1::Job>> {
-    Ok(Reply::Propose(Op::Balance))
+    Ok(Reply::propose(Balance {}))
 }

@@ -3,6 +3,7 @@
 mod calls;
 mod ok_to_stop;
 pub(crate) mod pools;
+pub mod procedure;
 pub(crate) mod slices;
 mod status;
 #[cfg(test)]
@@ -13,6 +14,11 @@ use proto::{DriveId, MountId, NodeId};
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
 
+schema::tables! {
+    /// This feature has no tables of its own.
+    pub(crate) struct Tables in "hosts" {}
+}
+
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leader {}
@@ -21,6 +27,7 @@ impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
         calls::register(registry);
         pools::register(registry);
+        procedure::register(registry);
     }
 }
 

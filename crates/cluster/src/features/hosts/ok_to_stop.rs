@@ -39,7 +39,7 @@ fn would_run_on_one_copy(core: &Core, state: &MetaState, branch: BranchId, id: N
         config.members.iter().any(|m| m.location.node == id)
             && other_nodes_with(core, state, branch, &config, id, Availability::Complete) == 1
     };
-    state.branches()[&branch].min_in_force == 1
+    state.branches()[&branch].min_in_force() == 1
         && state.chunks(branch).is_some_and(|all| all.iter().any(|(_, config)| leaves_one(config)))
 }
 
@@ -66,7 +66,7 @@ fn branch_losses(
     drives: &BTreeSet<DriveId>,
 ) -> Vec<v1::StopLoss> {
     let Some(chunks) = state.chunks(branch) else { return Vec::new() };
-    let min = state.branches()[&branch].min_in_force;
+    let min = state.branches()[&branch].min_in_force();
     let mut found: BTreeMap<ImpactKind, u32> = BTreeMap::new();
     let pages = (0..chunks.pages()).filter(|p| drives.iter().any(|d| chunks.page_has_drive(*p, *d)));
     for (_, config) in pages.flat_map(|p| chunks.page(p)).filter(|(_, config)| config.number.0 > 0) {
@@ -110,7 +110,7 @@ fn chunk_loss(
             (0, _) => Some(ImpactKind::InDoubt),
             _ if short => Some(ImpactKind::BelowMin),
             // A move adds a stale replica too, but the chunk then has all its copies.
-            _ if complete + 1 < usize::from(state.branches()[&branch].class.copies) => {
+            _ if complete + 1 < usize::from(state.branches()[&branch].class.copies()) => {
                 (count(Availability::Resyncing) > 0).then_some(ImpactKind::ResyncPending)
             }
             _ => None,

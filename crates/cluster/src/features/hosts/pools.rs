@@ -3,19 +3,19 @@
 use super::Leader;
 use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
-use crate::core::commands::command::Op;
+use crate::core::placement::pools::PoolRefusal;
 use crate::core::placement::pools::rules::Placements;
-use crate::core::placement::pools::{Media, PoolOp, PoolRefusal};
 use crate::features::projects;
 use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
+use crate::stored::{DriveMediaSet, PoolAssign, PoolDelete};
 use errors::health_codes;
-use proto::DriveId;
 use proto::text::{abbreviate, count as counted};
+use proto::{DriveId, SortedSet};
+use schema::rows::TierConfig;
 use schema::rpc;
-use schema::tiers::{Tier, TierConfig};
+use schema::tiers::Tier;
 use schema::v1::{self, Health, HealthCheck};
-use std::collections::BTreeSet;
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.read(rpc::ListPools, list);
@@ -34,24 +34,24 @@ fn assign(
     _: &Call,
     request: v1::AssignDrivesRequest,
 ) -> Result<Reply<v1::DrainResponse>> {
-    let mut drives = BTreeSet::new();
+    let mut drives = SortedSet::<DriveId>::new();
     for drive in request.drives.into_iter().map(DriveId) {
         // An unknown drive has no slices, but must reach the check that refuses it.
         drives.insert(drive);
         drives.extend(cx.state.slices_of(drive));
     }
-    let op = PoolOp::Assign {
-        pool: request.pool.clone(),
+    let op = PoolAssign {
+        pool: request.pool,
         create: request.create,
         from: non_empty(request.from),
-        drives: drives.clone(),
+        drives,
         keep_data: request.keep_data,
     };
-    cx.state.check_pool_op(&op)?;
-    if !request.keep_data {
-        cx.core.check_displaced(cx.state, &request.pool, &drives)?;
+    cx.state.check_pool_assign(&op)?;
+    if !op.keep_data {
+        cx.core.check_displaced(cx.state, &op.pool, &op.drives)?;
     }
-    Ok(Reply::Propose(Op::Pools(op)))
+    Ok(Reply::propose(op))
 }
 
 fn delete(
@@ -60,7 +60,7 @@ fn delete(
     _: &Call,
     request: v1::DeletePoolRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::Pools(PoolOp::Delete { pool: request.name })))
+    Ok(Reply::propose(PoolDelete { pool: request.name }))
 }
 
 fn set_media(
@@ -71,12 +71,10 @@ fn set_media(
 ) -> Result<Reply<v1::Done>> {
     let media = match v1::Media::try_from(request.media) {
         Ok(v1::Media::Unspecified) => None,
-        Ok(v1::Media::Nvme) => Some(Media::Nvme),
-        Ok(v1::Media::Ssd) => Some(Media::Ssd),
-        Ok(v1::Media::Hdd) => Some(Media::Hdd),
+        Ok(_) => Some(request.media),
         Err(_) => return Err(PoolRefusal::BadMedia { word: "unknown".into() }.into()),
     };
-    Ok(Reply::Propose(Op::Pools(PoolOp::SetMedia { drive: DriveId(request.drive), media })))
+    Ok(Reply::propose(DriveMediaSet { drive: DriveId(request.drive), media }))
 }
 
 /// Warns of replicas that violate their volume's placement and that no job is moving. Volumes in the trash are left

@@ -50,36 +50,3 @@ pub(crate) fn shares(state: &MetaState, branch: BranchId) -> Vec<v1::DriveShare>
     };
     shares.into_iter().map(share).collect()
 }
-
-/// Merges the faults that have the same reason on the slices of one drive.
-pub(crate) fn merge_faults(state: &MetaState, faults: Vec<v1::Fault>) -> Vec<v1::Fault> {
-    let mut merged: Vec<v1::Fault> = Vec::new();
-    for fault in faults {
-        let drive = state.whole_drive(DriveId(fault.drive)).0;
-        let is_same = |known: &&mut v1::Fault| known.drive == drive && known.reason == fault.reason;
-        match merged.iter_mut().find(is_same).filter(|_| drive != fault.drive) {
-            Some(known) => known.chunks += fault.chunks,
-            None => merged.push(v1::Fault { drive, ..fault }),
-        }
-    }
-    merged
-}
-
-/// Sums the orphans on the slices of each drive. `orphans` must be sorted by drive.
-pub(crate) fn merge_orphans(
-    state: &MetaState,
-    orphans: impl Iterator<Item = v1::Orphans>,
-) -> Vec<v1::Orphans> {
-    let mut merged: Vec<v1::Orphans> = Vec::new();
-    for view in orphans {
-        let drive = state.whole_drive(DriveId(view.drive)).0;
-        match merged.last_mut().filter(|last| last.drive == drive) {
-            Some(last) => {
-                last.to_erase += view.to_erase;
-                last.unknown = last.unknown.saturating_add(view.unknown);
-            }
-            None => merged.push(v1::Orphans { drive, ..view }),
-        }
-    }
-    merged
-}

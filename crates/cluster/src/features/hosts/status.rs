@@ -16,7 +16,7 @@ pub(super) fn node_view(core: &Core, state: &MetaState, id: NodeId) -> v1::Node 
         zone: node.zone.clone(),
         data_address: node.address.clone(),
         up: node.down.is_none(),
-        down_since_ms: node.down.map(|(t, _)| t),
+        down_since_ms: node.down.map(|down| down.since_ms),
         draining: node.drain,
         maintenance_since_ms: node.maintenance_ms,
         flap_count: state.flap_count(id).into(),

@@ -1,10 +1,9 @@
-//! The handlers of [`KeyOp`], and the keys that each branch needs.
+//! The commands for data keys, and the keys that each branch needs.
 
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
-use crate::core::tables::Key;
-use crate::features::keys::KeyOp;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
+use crate::stored::{KeyErase, KeysImport, KeysRewrap};
 use errors::health_codes;
 use proto::keys::{BranchKeys, DataKeyId, WrappedKey};
 use proto::text::{abbreviate, count as counted};
@@ -16,12 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns all stored keys.
 pub fn wrapped_keys(state: &MetaState) -> &BTreeMap<DataKeyId, WrappedKey> {
-    &state.keys.wrapped
+    &state.features.keys.wrapped
 }
 
 /// Returns the key with which the branch's own blocks are encrypted.
 pub fn key_of(state: &MetaState, branch: BranchId) -> Option<DataKeyId> {
-    state.keys.branches.get(&branch).copied()
+    state.features.keys.branches.get(&branch).copied()
 }
 
 /// Returns the key with which the volume's new writes are encrypted.
@@ -49,30 +48,26 @@ pub fn keys_to_read(state: &MetaState, branch: BranchId) -> Option<BranchKeys> {
 /// Marks a new or recovered branch as encrypted with `key`, if that is set.
 pub(crate) fn bind_key(state: &mut MetaState, branch: BranchId, key: Option<DataKeyId>) {
     if let Some(key) = key {
-        state.keys.bind(branch, key);
-        state.mark_dirty(Key::BranchKey(branch));
+        state.features.keys.bind(branch, key);
     }
 }
 
 pub(crate) fn store_key(state: &mut MetaState, key: &WrappedKey) {
-    state.keys.wrapped.insert(key.id, key.clone());
-    state.mark_dirty(Key::DataKey(key.id));
+    state.features.keys.wrapped.insert(key.id, key.clone());
 }
 
 /// Forgets the key of an erased branch, and destroys it unless another branch uses it.
 pub(super) fn release_key(state: &mut MetaState, branch: BranchId) {
-    let Some(key) = state.keys.branches.remove(&branch) else { return };
-    state.keys.users.remove(&(key, branch));
-    state.mark_dirty(Key::BranchKey(branch));
-    if state.keys.users(key).chain(found_users(state, key)).next().is_none() {
-        state.keys.wrapped.remove(&key);
-        state.mark_dirty(Key::DataKey(key));
+    let Some(key) = state.features.keys.branches.remove(&branch) else { return };
+    state.features.keys.users.remove(&(key, branch));
+    if state.features.keys.users(key).chain(found_users(state, key)).next().is_none() {
+        state.features.keys.wrapped.remove(&key);
     }
 }
 
 /// Logs the destruction of `key`, which the erased volume `name` has used, unless something still needs it.
 pub(crate) fn log_key_destroyed(state: &mut MetaState, at: u64, key: Option<DataKeyId>, name: &str) {
-    if let Some(key) = key.filter(|key| !state.keys.wrapped.contains_key(key)) {
+    if let Some(key) = key.filter(|key| !state.features.keys.wrapped.contains_key(key)) {
         state.log_event(at, EventKind::Keys(KeyEvent::Destroyed { key, volume: Some(name.into()) }));
     }
 }
@@ -85,7 +80,7 @@ fn found_users(state: &MetaState, key: DataKeyId) -> impl Iterator<Item = Branch
 
 /// Names the volumes that need a key: its owner, and the clones that inherit blocks from the owner.
 pub fn needing(state: &MetaState, key: DataKeyId) -> Vec<String> {
-    let mut branches = Vec::from_iter(state.keys.users(key));
+    let mut branches = Vec::from_iter(state.features.keys.users(key));
     let mut names =
         BTreeSet::from_iter(found_users(state, key).map(|branch| format!("{branch} (not adopted)")));
     while let Some(branch) = branches.pop() {
@@ -100,10 +95,17 @@ pub fn needing(state: &MetaState, key: DataKeyId) -> Vec<String> {
 
 /// Lists the stored keys and the missing ones, by ID.
 pub fn key_views(state: &MetaState) -> Vec<v1::DataKey> {
-    let ids: BTreeSet<_> = state.keys.wrapped.keys().chain(state.keys.branches.values()).collect();
+    let ids: BTreeSet<_> =
+        state.features.keys.wrapped.keys().chain(state.features.keys.branches.values()).collect();
     let view = |&id: &DataKeyId| v1::DataKey {
         id: id.to_string(),
-        wrapping_key: state.keys.wrapped.get(&id).map(|key| key.wrapping_key.clone()).unwrap_or_default(),
+        wrapping_key: state
+            .features
+            .keys
+            .wrapped
+            .get(&id)
+            .map(|key| key.wrapping_key.clone())
+            .unwrap_or_default(),
         needed_by: needing(state, id),
     };
     ids.into_iter().map(view).collect()
@@ -111,46 +113,81 @@ pub fn key_views(state: &MetaState) -> Vec<v1::DataKey> {
 
 /// Returns the health check for volumes whose key is missing.
 pub fn missing_keys_check(state: &MetaState) -> Option<HealthCheck> {
-    let missing = state.keys.branches.values().filter(|key| !state.keys.wrapped.contains_key(key));
+    let missing =
+        state.features.keys.branches.values().filter(|key| !state.features.keys.wrapped.contains_key(key));
     let names: BTreeSet<String> = missing.flat_map(|key| needing(state, *key)).collect();
     let names = Vec::from_iter(names);
     (!names.is_empty()).then(|| HealthCheck {
         health: Health::Err.into(),
         code: health_codes::KEY_MISSING.into(),
         text: format!("A key is missing for {}: {}", counted(names.len(), "volume"), abbreviate(&names)),
-        since_ms: state.recovery.as_ref().map(|recovery| recovery.restored_ms),
+        since_ms: state.recovery().map(|recovery| recovery.restored_ms),
         action: "they cannot be attached until you run blockctl key import with an export of their keys"
             .into(),
     })
 }
 
-pub(crate) fn dispatch_keys(state: &mut MetaState, at: u64, op: &KeyOp) -> Decision {
-    let event = match op {
-        KeyOp::Rewrap(keys) => {
-            let kept = Vec::from_iter(keys.iter().filter(|key| state.keys.wrapped.contains_key(&key.id)));
-            for key in &kept {
-                store_key(state, key);
-            }
-            let describe = |key: &&WrappedKey| key.wrapping_key.clone();
-            kept.first()
-                .map(describe)
-                .map(|wrapping_key| KeyEvent::Rewrapped { count: kept.len() as u64, wrapping_key })
-        }
-        KeyOp::Import(keys) => {
-            for key in keys {
-                store_key(state, key);
-            }
-            Some(KeyEvent::Imported { count: keys.len() as u64 })
-        }
-        &KeyOp::Erase(key) => {
-            erase_key(state, key)?;
-            Some(KeyEvent::Destroyed { key, volume: None })
-        }
-    };
-    if let Some(event) = event {
-        state.log_event(at, EventKind::Keys(event));
+impl Apply for KeysRewrap {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    Ok(AdminResponse::Done)
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let kept = Vec::from_iter(self.keys.iter().filter(|key| wrapped_keys(state).contains_key(&key.id)));
+        for key in &kept {
+            store_key(state, key);
+        }
+        if let Some(first) = kept.first() {
+            let event =
+                KeyEvent::Rewrapped { count: kept.len() as u64, wrapping_key: first.wrapping_key.clone() };
+            state.log_event(at, EventKind::Keys(event));
+        }
+        Ok(AdminResponse::Done)
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (String::new(), format!("keys={}", self.keys.len()))
+    }
+}
+
+impl Apply for KeysImport {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        for key in &self.keys {
+            store_key(state, key);
+        }
+        state.log_event(at, EventKind::Keys(KeyEvent::Imported { count: self.keys.len() as u64 }));
+        Ok(AdminResponse::Done)
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (String::new(), format!("keys={}", self.keys.len()))
+    }
+}
+
+impl Apply for KeyErase {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        erase_key(state, self.key)?;
+        state.log_event(at, EventKind::Keys(KeyEvent::Destroyed { key: self.key, volume: None }));
+        Ok(AdminResponse::Done)
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (self.key.to_string(), String::new())
+    }
 }
 
 fn erase_key(state: &mut MetaState, key: DataKeyId) -> Result<(), KeyRefusal> {
@@ -158,7 +195,7 @@ fn erase_key(state: &mut MetaState, key: DataKeyId) -> Result<(), KeyRefusal> {
     if !needed_by.is_empty() {
         return Err(KeyRefusal::InUse { key, needed_by: abbreviate(&needed_by) });
     }
-    if !state.keys.wrapped.contains_key(&key) {
+    if !state.features.keys.wrapped.contains_key(&key) {
         return Err(KeyRefusal::NotFound { key });
     }
     if !state.unreported_drives().is_empty() {
@@ -167,7 +204,6 @@ fn erase_key(state: &mut MetaState, key: DataKeyId) -> Result<(), KeyRefusal> {
             needed_by: "any volume on a drive that has not reported yet".into(),
         });
     }
-    state.keys.wrapped.remove(&key);
-    state.mark_dirty(Key::DataKey(key));
+    state.features.keys.wrapped.remove(&key);
     Ok(())
 }

@@ -14,7 +14,7 @@ mod commands;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use commands::{bind_key, dispatch_keys, log_key_destroyed, store_key};
+pub(crate) use commands::{bind_key, log_key_destroyed, store_key};
 pub use commands::{
     inherits_plaintext, key_of, key_of_volume, key_views, keys_to_read, missing_keys_check, needing,
     wrapped_keys,
@@ -25,26 +25,26 @@ pub use schema::refusal::KeyRefusal;
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Feature, Registry};
 use crate::state::MetaState;
+use crate::stored::{KeyErase, KeysImport, KeysRewrap};
 use proto::BranchId;
-use proto::keys::{BranchKeys, DataKeyId, WrappedKey};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use proto::keys::{DataKeyId, WrappedKey};
+use schema::table::Table;
+use std::collections::BTreeSet;
 
-/// The keys' part of the replicated state.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Keys {
-    pub(crate) wrapped: BTreeMap<DataKeyId, WrappedKey>,
-    branches: BranchKeys,
-    /// The inverse of `branches`.
-    users: BTreeSet<(DataKeyId, BranchId)>,
+schema::tables! {
+    /// This feature's part of the replicated state.
+    pub(crate) struct Tables in "keys" {
+        wrapped: Table<DataKeyId, WrappedKey>,
+        /// The key of each encrypted branch.
+        branches: Table<BranchId, DataKeyId>,
+    } and {
+        /// The inverse of `branches`.
+        users: BTreeSet<(DataKeyId, BranchId)>,
+    }
 }
 
-impl Keys {
-    pub(crate) fn branches(&self) -> &BranchKeys {
-        &self.branches
-    }
-
-    pub(crate) fn bind(&mut self, branch: BranchId, key: DataKeyId) {
+impl Tables {
+    fn bind(&mut self, branch: BranchId, key: DataKeyId) {
         self.branches.insert(branch, key);
         self.users.insert((key, branch));
     }
@@ -54,23 +54,15 @@ impl Keys {
     }
 }
 
-/// A change of the stored keys. The proposer has checked that each wrapped key can be unwrapped.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum KeyOp {
-    /// Replaces the wrapped form of existing keys. It ignores keys that have been destroyed meanwhile.
-    Rewrap(Vec<WrappedKey>),
-    /// Adds keys, or replaces their wrapped form.
-    Import(Vec<WrappedKey>),
-    /// Destroys a key that nothing uses.
-    Erase(DataKeyId),
-}
-
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leader {}
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
+        registry.command::<KeysRewrap>();
+        registry.command::<KeysImport>();
+        registry.command::<KeyErase>();
         registry.hooks(&Reactions);
     }
 }
@@ -78,9 +70,19 @@ impl Feature for Leader {
 struct Reactions;
 
 impl Hooks for Reactions {
+    fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
+        let all_exist = state.features.keys.branches.keys().all(|branch| state.branches.contains_key(branch));
+        if all_exist { Ok(()) } else { Err("an unknown branch has a data key") }
+    }
+
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        if let Fact::BranchRemoved(branch) = fact {
-            commands::release_key(state, branch);
+        match fact {
+            Fact::Loaded => {
+                let keys = &mut state.features.keys;
+                keys.users = keys.branches.iter().map(|(branch, key)| (*key, *branch)).collect();
+            }
+            Fact::BranchRemoved(branch) => commands::release_key(state, branch),
+            _ => {}
         }
     }
 }

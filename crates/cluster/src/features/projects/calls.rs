@@ -2,17 +2,20 @@
 
 use super::privileges::{changes_limits, default_class, sets_window};
 use super::resolve::{class_named, class_of, definition_views, project, property_views, volumes_of_project};
-use super::{CatalogOp, CatalogRefusal, Edits, Leader, Owner, Property, WriteMode, is_required, property};
+use super::rows::property_edits;
+use super::{CatalogRefusal, Edits, Leader, Property, is_required, property};
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::core::calls::scope::Scope;
-use crate::core::commands::command::Op;
 use crate::core::commands::total;
 use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
+use crate::stored::{DefinitionDelete, DefinitionSet};
 use proto::VolumeId;
 use schema::roles::privileges::SET_LIMITS;
+use schema::rows::Owner;
+use schema::v1::WriteMode;
 use schema::{rpc, v1};
 use std::collections::BTreeMap;
 
@@ -48,7 +51,7 @@ fn set_project(
     call: &Call,
     request: v1::SetDefinitionRequest,
 ) -> Result<Reply<v1::Done>> {
-    define(cx.state, call, Owner::Project, request).map(Reply::Propose)
+    define(cx.state, call, Owner::Project, request).map(Reply::propose)
 }
 
 fn set_class(
@@ -61,15 +64,16 @@ fn set_class(
     if let Some(scope) = call.scope().filter(Scope::is_confined) {
         return Err(scope.forbid("administer the cluster"));
     }
-    define(cx.state, call, Owner::Class, request).map(Reply::Propose)
+    define(cx.state, call, Owner::Class, request).map(Reply::propose)
 }
 
-fn define(state: &MetaState, call: &Call, owner: Owner, request: v1::SetDefinitionRequest) -> Result<Op> {
-    let mode = match request.mode() {
-        v1::WriteMode::Update => WriteMode::Update,
-        v1::WriteMode::Create => WriteMode::Create,
-        v1::WriteMode::Replace => WriteMode::Replace,
-    };
+fn define(
+    state: &MetaState,
+    call: &Call,
+    owner: Owner,
+    request: v1::SetDefinitionRequest,
+) -> Result<DefinitionSet> {
+    let mode = request.mode();
     let edits = parse_edits(owner, &request.properties)?;
     let name = request.name;
     let requires_encryption = project(state, &name).is_some_and(|row| is_required(&row.properties));
@@ -84,7 +88,7 @@ fn define(state: &MetaState, call: &Call, owner: Owner, request: v1::SetDefiniti
     if mode == WriteMode::Replace || (mode == WriteMode::Update && sets_window(&edits)) {
         call.require_fresh_login()?;
     }
-    Ok(Op::Catalog(CatalogOp::Define { owner, name, mode, edits }))
+    Ok(DefinitionSet { owner: owner.into(), name, mode: mode.into(), edits: property_edits(&edits) })
 }
 
 fn delete_project(
@@ -93,7 +97,7 @@ fn delete_project(
     _: &Call,
     request: v1::DeleteDefinitionRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::Catalog(CatalogOp::Delete { owner: Owner::Project, name: request.name })))
+    Ok(Reply::propose(DefinitionDelete { owner: Owner::Project.into(), name: request.name }))
 }
 
 fn delete_class(
@@ -106,7 +110,7 @@ fn delete_class(
     if class_named(cx.state, &request.name).is_some_and(|class| class.contains_key(&Property::Rewind)) {
         call.require_fresh_login()?;
     }
-    Ok(Reply::Propose(Op::Catalog(CatalogOp::Delete { owner: Owner::Class, name: request.name })))
+    Ok(Reply::propose(DefinitionDelete { owner: Owner::Class.into(), name: request.name }))
 }
 
 fn show_project(view: &View, _: &Call, request: v1::ShowProjectRequest) -> Result<v1::Definition> {

@@ -2,10 +2,9 @@
 
 use super::resolve::expiries;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
-use crate::features::projects::CatalogOp;
-use crate::features::{backups, volumes};
+use crate::features::volumes;
 use crate::registry::Context;
+use crate::stored::VolumeExpire;
 use proto::{LogIndex, Span, Time};
 
 /// How often an expired volume that is still in use is examined again.
@@ -39,15 +38,14 @@ impl ExpiryTimer {
         self.seen = state.applied();
         self.next = Time::NEVER;
         for (volume, deadline) in
-            expiries(state).filter(|(id, _)| state.hold(*id).is_none() && !backups::is_paused(state))
+            expiries(state).filter(|(id, _)| state.hold(*id).is_none() && !state.is_paused())
         {
             let remaining = deadline.saturating_sub(uptime_ms);
             let check_at = if remaining > 0 { now + Span::millis(remaining) } else { retry_at };
             self.next = self.next.min(check_at);
             let is_due = remaining == 0 && !is_paused && cx.core.has_listened_full_period(state);
             if is_due && volumes::check_delete(state, at, volume, None, true, true).is_ok() {
-                cx.core
-                    .propose_internal(ProposalKey::Expire(volume), Op::Catalog(CatalogOp::Expire { volume }));
+                cx.core.propose_internal(ProposalKey::Expire(volume), VolumeExpire { volume }.into());
                 self.paused_until = retry_at;
             }
         }

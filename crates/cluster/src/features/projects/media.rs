@@ -5,9 +5,10 @@ use crate::state::MetaState;
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use schema::catalog::Source;
-use schema::placement::Media;
+use schema::placement::parse_media;
 use schema::properties::{Property, Value};
 use schema::refusal::AdminRefusal;
+use schema::v1::Media;
 use std::collections::BTreeSet;
 
 fn is_fast(media: &Value) -> bool {
@@ -25,7 +26,7 @@ fn slow_pools(state: &MetaState) -> BTreeSet<&str> {
 
 /// Chooses the pool for `media`. One fast type stands in for the other if the `usual` pool has hard disks.
 pub(super) fn pool_for(state: &MetaState, media: &Value, usual: &str) -> Option<String> {
-    let exact = state.pool_with_media(media.name()?.parse().ok()?);
+    let exact = state.pool_with_media(parse_media(media.name()?).ok()?);
     if exact.is_some() || !is_fast(media) || !slow_pools(state).contains(usual) {
         return exact;
     }
@@ -62,9 +63,9 @@ pub fn volumes_on_slow_media(state: &MetaState) -> Vec<VolumeId> {
         return Vec::new();
     }
     let is_affected = |volume: &VolumeId| {
-        let initial = catalog_entry(state, *volume).and_then(|entry| entry.initial.get(&Property::Media));
+        let initial = catalog_entry(state, *volume).and_then(|entry| entry.initial_value(Property::Media));
         let layers = layers_of(state, *volume);
-        !matches!(initial, Some((_, Source::Local)))
+        initial.is_none_or(|initial| initial.source() != Source::Local)
             && layers.get(Property::Media).is_some_and(|(media, _)| is_fast(media))
             && pools.contains(state.placement(*volume).pool.as_str())
     };

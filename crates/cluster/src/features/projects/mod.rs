@@ -20,59 +20,45 @@ mod media;
 mod privileges;
 mod quota;
 mod resolve;
+mod rows;
 #[cfg(test)]
 mod tests;
+mod windows;
 
 pub use calls::parse_edits;
 pub(crate) use commands::{
-    catalog_erased, catalog_renamed, catalog_restored, dispatch_catalog, end_unintended_expiry,
+    catalog_created, catalog_edited, catalog_erased, catalog_renamed, catalog_restored, check_creation,
+    check_policy_unused, edited_settings, end_unintended_expiry,
 };
 pub use media::volumes_on_slow_media;
 pub(crate) use privileges::{changes_limits, default_class, sets_window};
-pub(crate) use quota::{check_catalog, check_growth, check_snapshot_limit};
+pub(crate) use quota::{check_arrival, check_growth, check_rename, check_snapshot_limit};
 pub use quota::{check_new_name, check_new_size};
 pub use resolve::{
     catalog_entry, class_named, class_of, definition_views, expiries, follow_after, followed_guest,
     growth_ceiling, limits, pool_users, project, property_views, resolve_new, volumes_of_project,
 };
-pub(crate) use resolve::{check_references, creation, layers, layers_of};
-pub use schema::catalog::{
-    CatalogEvent, CatalogRefusal, Config, Definition, Definitions, Entry, Expiry, Source, WriteMode,
-    is_required, property,
-};
-pub use schema::properties::{Edits, Owner, Properties, Property, Value};
+pub(crate) use resolve::{layers, layers_of};
+pub(crate) use rows::level_of;
+pub use rows::property_edits;
+pub use schema::catalog::{CatalogEvent, CatalogRefusal, Config, Source, is_required, property};
+pub use schema::properties::{Edits, Properties, Property, Value};
+pub(crate) use windows::{check_window_after, check_window_as};
 
-use crate::core::branches::rows::{Class, ClassChange};
-use crate::core::commands::command::Plan;
+use crate::core::hooks::Hooks;
 use crate::core::leader::Notice;
+use crate::core::placement::plan::Plan;
 use crate::registry::{Context, Feature, Phase, Registry};
+use crate::state::MetaState;
+use crate::stored::{Class, DefinitionDelete, DefinitionSet, VolumeConfig, VolumeCreate, VolumeExpire};
 use expiry::ExpiryTimer;
-use proto::compat::FeatureLevel;
 use proto::keys::WrappedKey;
-use proto::{BranchId, Generation, Time, VolumeId};
-use schema::placement::Placement;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-
-/// The catalog's part of the replicated state.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Catalog {
-    pub(crate) definitions: Definitions,
-    pub(crate) entries: BTreeMap<VolumeId, Entry>,
-}
-
-/// The initial contents of a volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
-pub enum Contents {
-    /// Zeroes, in chunks of 2 to the power of `chunk_shift` bytes.
-    Empty { chunk_shift: u8 },
-    /// Those of a snapshot.
-    Clone { branch: BranchId, generation: Generation },
-}
+use proto::{Geometry, Time, VolumeId};
+use schema::rows::{Definition, Placement};
+use schema::table::Table;
 
 /// The settings of a new volume, after its class and its project have supplied their defaults.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Resolved {
     /// The replication settings.
     pub class: Class,
@@ -83,7 +69,7 @@ pub struct Resolved {
     /// Its lifetime in milliseconds.
     pub expires_after_ms: Option<u64>,
     /// Its row, without the expiry.
-    pub entry: Entry,
+    pub entry: VolumeConfig,
     /// Its data key, if it is encrypted.
     pub key: Option<WrappedKey>,
 }
@@ -92,39 +78,34 @@ impl Resolved {
     /// Returns the base-2 logarithm of the chunk size that the request's `config`, the class or the project sets.
     pub fn chunk_shift(&self, config: &Config) -> Option<u8> {
         let own = config.properties.get(&Property::ChunkSize).and_then(Option::as_ref);
-        let inherited = self.entry.initial.get(&Property::ChunkSize).map(|(size, _)| size);
+        let inherited = self.entry.initial_value(Property::ChunkSize).map(|initial| &initial.value);
         own.or(inherited)?.number()?.checked_ilog2()?.try_into().ok()
+    }
+
+    /// Returns the command that creates an empty volume with these settings. A clone adds its `parent`.
+    pub(crate) fn into_command(self, name: String, geometry: Geometry, plan: Plan) -> VolumeCreate {
+        VolumeCreate {
+            name,
+            geometry,
+            class: self.class,
+            plan,
+            parent: None,
+            placement: Some(self.placement),
+            config: self.entry,
+            expires_after_ms: self.expires_after_ms,
+            policy: self.policy,
+            key: self.key,
+        }
     }
 }
 
-/// A change of the catalog. `owner` is a project or a class.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
-pub enum CatalogOp {
-    /// Creates or changes a project or a class.
-    Define { owner: Owner, name: String, mode: WriteMode, edits: Edits },
-    /// Deletes a project or a class that is not in use. A preset returns to its original properties.
-    Delete { owner: Owner, name: String },
-    /// Creates a volume with properties or labels, or in a project.
-    Create { name: String, size: u64, contents: Contents, plan: Plan, resolved: Box<Resolved> },
-    /// Changes the replication settings, properties and labels of a volume together.
-    Configure { volume: VolumeId, change: ClassChange, config: Config },
-    /// Moves a volume to the trash if it has expired and is not in use.
-    Expire { volume: VolumeId },
-}
-
-impl CatalogOp {
-    /// Returns the lowest feature level that knows all properties in the operation.
-    pub(crate) fn level(&self) -> FeatureLevel {
-        let properties: Vec<_> = match self {
-            CatalogOp::Define { edits, .. } => edits.keys().collect(),
-            CatalogOp::Configure { config, .. } => config.properties.keys().collect(),
-            CatalogOp::Create { resolved, .. } => {
-                resolved.entry.local.keys().chain(resolved.entry.initial.keys()).collect()
-            }
-            CatalogOp::Delete { .. } | CatalogOp::Expire { .. } => Vec::new(),
-        };
-        properties.into_iter().map(|property| property.spec().level).fold(FeatureLevel::FIRST, Ord::max)
+schema::tables! {
+    /// This feature's part of the replicated state.
+    pub(crate) struct Tables in "projects" {
+        projects: Table<String, Definition>,
+        /// A class with the name of a preset replaces that preset.
+        classes: Table<String, Definition>,
+        volumes: Table<VolumeId, VolumeConfig>,
     }
 }
 
@@ -136,7 +117,11 @@ pub(crate) struct Leader {
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
+        registry.command::<DefinitionSet>();
+        registry.command::<DefinitionDelete>();
+        registry.command::<VolumeExpire>();
         calls::register(registry);
+        registry.hooks(&Reactions);
     }
 
     fn maintain(&mut self, cx: &mut Context, phase: Phase) {
@@ -153,5 +138,15 @@ impl Feature for Leader {
         if matches!(notice, Notice::BecameLeader) {
             self.expiries = ExpiryTimer::default();
         }
+    }
+}
+
+struct Reactions;
+
+impl Hooks for Reactions {
+    fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
+        let all_exist =
+            state.features.projects.volumes.keys().all(|volume| state.any_volume(*volume).is_some());
+        if all_exist { Ok(()) } else { Err("an unknown volume has properties or labels") }
     }
 }

@@ -4,17 +4,17 @@
 //! together.
 
 use super::encryption::{check_encrypted, is_fully_encrypted};
-use super::resolve::{catalog_entry, layers, layers_of, project, volumes_of_project};
-use super::{CatalogRefusal, Owner, Property};
-use crate::core::branches::rows::PolicyId;
-use crate::core::commands::command::Op;
+use super::resolve::{layers, layers_of, own_properties, project, volumes_of_project};
+use super::{CatalogRefusal, Property};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::snapshots;
 use crate::state::MetaState;
-use proto::VolumeId;
 use proto::names::project_of;
+use proto::{ScheduleId, VolumeId};
 use schema::catalog::Layers;
 use schema::refusal::AdminRefusal;
+use schema::rows::Owner;
+use schema::v1::HoldKind;
 
 /// A volume as a command would leave it.
 pub(super) struct Demand<'a> {
@@ -36,40 +36,26 @@ pub fn check_new_name(state: &MetaState, name: &str) -> Result<(), AdminRefusal>
     }
 }
 
-/// Refuses a command that would break a rule of the catalog. The command's own handler makes all other checks.
-pub(crate) fn check_catalog(state: &MetaState, op: &Op) -> Result<(), AdminRefusal> {
-    let size = |volume: &VolumeId| state.size_of(*volume);
-    let project = |volume: &VolumeId| state.any_volume(*volume).and_then(|row| project_of(&row.name));
-    match op {
-        Op::VolumeResize { volume, to, .. } => check_growth(state, *volume, *to),
-        Op::Rollback { volume, branch, generation, .. } => {
-            let snapshot = state.snapshots.get(&(*branch, *generation));
-            snapshot.map_or(Ok(()), |snapshot| check_growth(state, *volume, snapshot.size))
-        }
-        Op::VolumeRename { volume, to: name, .. } if project_of(name) != project(volume) => {
-            check_new_name(state, name)?;
-            check_encrypted(state, name, is_fully_encrypted(state, *volume))?;
-            check_change(state, *volume, Some(name), size(volume))
-        }
-        Op::VolumeRestore { volume, name } => {
-            if project_of(name) != project(volume) {
-                check_new_name(state, name)?;
-            }
-            check_encrypted(state, name, is_fully_encrypted(state, *volume))?;
-            check_change(state, *volume, Some(name), size(volume))
-        }
-        Op::PolicyAttach { policy, volume } => check_snapshot_limit(state, *volume, Some(*policy)),
-        Op::PolicyDelete { policy } => {
-            let name = state.policies.get(policy).map_or("", |row| &row.name);
-            let users = state.catalog.definitions.naming(Property::SnapshotPolicy, name);
-            if users.is_empty() {
-                Ok(())
-            } else {
-                Err(CatalogRefusal::in_use(format!("Policy {name}"), users).into())
-            }
-        }
-        _ => Ok(()),
+/// Checks that a live volume may get `name`. Within its project, it may even if the quota is exceeded.
+pub(crate) fn check_rename(state: &MetaState, volume: VolumeId, name: &str) -> Result<(), AdminRefusal> {
+    if !changes_project(state, volume, name) {
+        return Ok(());
     }
+    check_arrival(state, volume, name)
+}
+
+/// Checks that the project of `name` accepts a volume that comes from another project or from the trash.
+pub(crate) fn check_arrival(state: &MetaState, volume: VolumeId, name: &str) -> Result<(), AdminRefusal> {
+    // The volume's own project may be missing after a recovery from the drives.
+    if changes_project(state, volume, name) {
+        check_new_name(state, name)?;
+    }
+    check_encrypted(state, name, is_fully_encrypted(state, volume))?;
+    check_change(state, volume, Some(name), state.size_of(volume))
+}
+
+fn changes_project(state: &MetaState, volume: VolumeId, name: &str) -> bool {
+    project_of(name) != state.any_volume(volume).and_then(|row| project_of(&row.name))
 }
 
 /// Checks the quotas if `size` would make the volume larger.
@@ -86,8 +72,8 @@ fn check_change(
 ) -> Result<(), AdminRefusal> {
     let Some(row) = state.any_volume(volume) else { return Ok(()) };
     let name = name.unwrap_or(&row.name);
-    let copies = state.branches[&row.branch].class.copies;
-    let layers = layers(state, name, catalog_entry(state, volume).map(|entry| &entry.local));
+    let copies = state.branches[&row.branch].class.copies();
+    let layers = layers(state, name, own_properties(state, volume));
     check_demand(
         state,
         &Demand { volume: Some(volume), name, size, copies, pool: &state.placement(volume).pool, layers },
@@ -120,15 +106,14 @@ pub(super) fn check_demand(state: &MetaState, demand: &Demand) -> Result<(), Adm
         }
     }
     if let Some((limit, _)) = layers.number(Property::Overcommit) {
-        let drill = schema::v1::HoldKind::Drill.to_string();
-        let is_scratch = |id| state.hold(id).is_some_and(|hold| hold.kind == drill);
+        let is_scratch = |id| state.hold(id).is_some_and(|hold| hold.kind() == HoldKind::Drill);
         let others = state
             .volumes
             .iter()
             .filter(|(id, _)| is_other(id) && !is_scratch(**id) && state.placement(**id).pool == pool);
         let others = others
             .map(|(_, row)| &state.branches[&row.branch])
-            .map(|row| (row.geometry.size, row.class.copies));
+            .map(|row| (row.geometry.size, row.class.copies()));
         let raw =
             others.chain([(size, demand.copies)]).map(|(size, copies)| u128::from(size) * u128::from(copies));
         let drives = state
@@ -149,7 +134,7 @@ pub(super) fn check_demand(state: &MetaState, demand: &Demand) -> Result<(), Adm
 pub(crate) fn check_snapshot_limit(
     state: &MetaState,
     volume: VolumeId,
-    policy: Option<PolicyId>,
+    policy: Option<ScheduleId>,
 ) -> Result<(), AdminRefusal> {
     let Some((limit, source)) = layers_of(state, volume).number(Property::MaxSnapshots) else {
         return Ok(());

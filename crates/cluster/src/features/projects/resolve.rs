@@ -3,23 +3,23 @@
 use super::encryption::resolve_encryption;
 use super::media::{check_media, pool_for};
 use super::property::PRESETS;
-use super::{CatalogOp, CatalogRefusal, Contents, Owner, Properties, Property, Resolved, Value};
-use crate::core::branches::rows::{Branch, Class, ClassChange};
-use crate::core::commands::command::{Op, Plan};
+use super::{CatalogRefusal, Properties, Property, Resolved, Value};
 use crate::core::commands::validate::{check_copies, check_labels};
 use crate::features::keys::KeyRefusal;
+use crate::features::snapshots::policy::policy_names;
 use crate::features::{keys, snapshots};
 use crate::state::MetaState;
+use crate::stored::{Branch, Class, ClassChange, InitialValue, VolumeConfig};
 use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
-use proto::{Geometry, NodeId, Span, VolumeId};
-use schema::catalog::{Config, Definition, Entry, Layers, OFF, ON, Source};
-use schema::placement::{FailureDomain, Placement};
+use proto::{NodeId, SortedSet, Span, VolumeId};
+use schema::catalog::{Config, Layers, OFF, ON, Source};
 use schema::properties::Inheritance;
 use schema::refusal::AdminRefusal;
-use schema::v1;
+use schema::rows::{Definition, Owner, Placement};
+use schema::v1::{self, FailureDomain};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,17 +28,21 @@ const WRITE_RULES: [Property; 3] = [Property::MinInSync, Property::WriteThrough,
 
 /// Looks up a project by name.
 pub fn project<'a>(state: &'a MetaState, name: &str) -> Option<&'a Definition> {
-    state.catalog.definitions.projects.get(name)
+    state.features.projects.projects.get(name)
 }
 
 /// Returns the properties of a class, which may be a preset.
 pub fn class_named<'a>(state: &'a MetaState, name: &str) -> Option<Cow<'a, Properties>> {
-    state.catalog.definitions.class_named(name)
+    state.features.projects.class_named(name)
 }
 
 /// Returns the volume's class, own properties, labels and expiry, if it has any.
-pub fn catalog_entry(state: &MetaState, volume: VolumeId) -> Option<&Entry> {
-    state.catalog.entries.get(&volume)
+pub fn catalog_entry(state: &MetaState, volume: VolumeId) -> Option<&VolumeConfig> {
+    state.features.projects.volumes.get(&volume)
+}
+
+pub(super) fn own_properties(state: &MetaState, volume: VolumeId) -> Option<&Properties> {
+    catalog_entry(state, volume).map(|entry| &entry.local)
 }
 
 /// Returns the name of the volume's class.
@@ -48,12 +52,12 @@ pub fn class_of(state: &MetaState, volume: VolumeId) -> Option<&str> {
 
 /// Returns the layers of a volume that has this name and these own properties.
 pub(crate) fn layers<'a>(state: &'a MetaState, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
-    state.catalog.definitions.layers(name, local)
+    state.features.projects.layers(name, local)
 }
 
 pub(crate) fn layers_of(state: &MetaState, volume: VolumeId) -> Layers<'_> {
     let name = state.any_volume(volume).map_or("", |row| &row.name);
-    layers(state, name, catalog_entry(state, volume).map(|entry| &entry.local))
+    layers(state, name, own_properties(state, volume))
 }
 
 /// Returns the limits on the volume's I/O.
@@ -81,14 +85,14 @@ pub fn follow_after(state: &MetaState, volume: VolumeId) -> Option<Span> {
 
 /// Returns the volumes outside the trash that expire, each with its deadline in uptime.
 pub fn expiries(state: &MetaState) -> impl Iterator<Item = (VolumeId, u64)> + '_ {
-    let all =
-        state.catalog.entries.iter().filter_map(|(volume, entry)| Some((*volume, entry.expiry?.uptime_ms)));
+    let entries = state.features.projects.volumes.iter();
+    let all = entries.filter_map(|(volume, entry)| Some((*volume, entry.expiry?.uptime_ms)));
     all.filter(|(volume, _)| state.volumes.contains_key(volume))
 }
 
 /// Returns the projects and classes that name the pool, as `project NAME` or `class NAME`.
 pub fn pool_users(state: &MetaState, pool: &str) -> Vec<String> {
-    state.catalog.definitions.naming(Property::Pool, pool)
+    state.features.projects.naming(Property::Pool, pool)
 }
 
 /// Returns the volumes of a project, without those in the trash.
@@ -170,7 +174,10 @@ pub fn resolve_new(
     local.retain(|property, value| {
         !property.is_initial() || (*property == Property::Class && *value != Value::None)
     });
-    let entry = Entry { local, initial, labels: config.labels.clone(), expiry: None };
+    let initial =
+        initial.into_iter().map(|(property, (value, source))| InitialValue::new(property, value, source));
+    let entry =
+        VolumeConfig { local, initial: initial.collect(), labels: config.labels.clone(), expiry: None };
     Ok(Resolved { class, placement, policy, expires_after_ms, entry, key })
 }
 
@@ -193,7 +200,7 @@ fn replication_with(
 ) -> Result<Class, AdminRefusal> {
     let inherited = || Some(state.branches[&state.volumes[&source?].branch].class);
     let mut class = requested.or_else(inherited).unwrap_or_default();
-    let count = |value: Option<Value>| u8::try_from(value?.number()?).ok();
+    let count = |value: Option<Value>| u32::try_from(value?.number()?).ok();
     let is_explicit = requested.is_some_and(|class| !class.automatic);
     let copies = if is_explicit { None } else { count(get(Property::Copies)) };
     let [min_in_sync, write_through, fails] = WRITE_RULES.map(get);
@@ -201,7 +208,7 @@ fn replication_with(
     if copies.is_some() || min_in_sync.is_some() {
         // A minimum asks for redundancy that fewer copies might not provide, so it also ends automatic copies.
         class = class.with(ClassChange { copies: copies.or(Some(class.copies)), min_in_sync });
-        check_copies(class.copies, class.min_in_sync)?;
+        check_copies(class.copies(), class.min_in_sync())?;
     } else if class.automatic && source.is_none_or(|source| state.placement(source) != *placement) {
         class = class.adjusted_to(state.automatic_copies_in(placement));
     }
@@ -224,21 +231,21 @@ pub(super) fn placement_with(
 ) -> Placement {
     let pool = get(Property::Pool).and_then(|pool| pool.name().map(String::from));
     let pool = pool.or_else(|| pool_for(state, &get(Property::Media)?, &base.pool));
-    let is_by_zone = get(Property::FailureDomain).map(|domain| domain == domain_value(FailureDomain::Zone));
-    Placement {
-        pool: pool.unwrap_or(base.pool),
-        domain: is_by_zone
-            .map_or(base.domain, |is| if is { FailureDomain::Zone } else { FailureDomain::Node }),
-        zones: match get(Property::Zones) {
-            Some(Value::Names(zones)) => zones,
-            Some(_) => BTreeSet::new(),
-            None => base.zones,
-        },
-    }
+    let domain = match get(Property::FailureDomain) {
+        Some(domain) if domain == domain_value(FailureDomain::Zone) => FailureDomain::Zone,
+        Some(_) => FailureDomain::Node,
+        None => base.domain(),
+    };
+    let zones = match get(Property::Zones) {
+        Some(Value::Names(zones)) => SortedSet::from_iter(zones),
+        Some(_) => SortedSet::new(),
+        None => base.zones,
+    };
+    Placement { pool: pool.unwrap_or(base.pool), domain: domain.into(), zones }
 }
 
 /// Fails unless the class, the pool and the policy that `edits` name exist.
-pub(crate) fn check_references(state: &MetaState, edits: &super::Edits) -> Result<(), AdminRefusal> {
+pub(super) fn check_references(state: &MetaState, edits: &super::Edits) -> Result<(), AdminRefusal> {
     let named = |property| edits.get(&property)?.as_ref()?.name();
     if let Some(name) = named(Property::Class).filter(|name| class_named(state, name).is_none()) {
         return Err(CatalogRefusal::NotFound { owner: Owner::Class, name: name.into() }.into());
@@ -262,10 +269,10 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
     let initial = initial_values(state, volume).into_iter().map(|(property, value, is_default)| {
         let text = property.format(&value);
         let by_media =
-            entry.initial.get(&Property::Media).filter(|_| property == Property::Pool && !is_default);
-        let source = match (entry.initial.get(&property), by_media) {
-            (Some((then, source)), _) if property.format(then) == text => source.clone(),
-            (None, Some((_, source))) => source.clone(),
+            entry.initial_value(Property::Media).filter(|_| property == Property::Pool && !is_default);
+        let source = match (entry.initial_value(property), by_media) {
+            (Some(then), _) if property.format(&then.value) == text => then.source(),
+            (None, Some(media)) => media.source(),
             _ if overrides(property, &value) => Source::Local,
             _ if is_default || value == Value::None => Source::Default,
             _ => Source::Local,
@@ -273,8 +280,7 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
         v1::PropertyValue { key: property.key().into(), value: text, source: source.to_string() }
     });
     let expiry = entry.expiry.map(|at| format_date(state.header.clock.date_of(at.uptime_ms, at.wall_ms)));
-    let source =
-        entry.initial.get(&Property::ExpiresAfter).map_or(Source::Local, |(_, source)| source.clone());
+    let source = entry.initial_value(Property::ExpiresAfter).map_or(Source::Local, InitialValue::source);
     let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
     let shown = Property::all().filter(|property| {
         property.applies_to(Owner::Class)
@@ -298,11 +304,11 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
 /// Returns the present values of the properties that a volume takes at its creation, and whether each is the default.
 fn initial_values(state: &MetaState, volume: VolumeId) -> [(Property, Value, bool); 11] {
     let Branch { class, geometry, .. } = state.branches[&state.volumes[&volume].branch];
-    let Placement { pool, domain, zones } = state.placement(volume);
+    let placement = state.placement(volume);
+    let domain = placement.domain();
+    let Placement { pool, zones, .. } = placement;
     let names = |names: BTreeSet<String>| if names.is_empty() { Value::None } else { Value::Names(names) };
-    let policies = names(
-        snapshots::policies_of(state, volume).map(|policy| state.policies[&policy].name.clone()).collect(),
-    );
+    let policies = names(policy_names(state, volume).into_iter().collect());
     let is_plain = keys::key_of_volume(state, volume).is_none();
     let encryption = Value::Name(if is_plain { OFF } else { ON }.into());
     [
@@ -316,7 +322,7 @@ fn initial_values(state: &MetaState, volume: VolumeId) -> [(Property, Value, boo
         (
             Property::MinInSync,
             Value::Number(class.min_in_sync.into()),
-            class.min_in_sync == Class::of_copies(class.copies).min_in_sync,
+            class.min_in_sync == Class::of_copies(class.copies()).min_in_sync,
         ),
         (Property::WriteThrough, Value::switch(class.write_through), !class.write_through),
         (Property::FailWhenDegraded, Value::switch(!class.wait_when_degraded), class.wait_when_degraded),
@@ -326,7 +332,7 @@ fn initial_values(state: &MetaState, volume: VolumeId) -> [(Property, Value, boo
             geometry.chunk_shift == CHUNK_SHIFT_DEFAULT,
         ),
         (Property::FailureDomain, domain_value(domain), domain == FailureDomain::Node),
-        (Property::Zones, names(zones), false),
+        (Property::Zones, names(zones.0), false),
         (Property::Encryption, encryption, is_plain),
         (Property::SnapshotPolicy, policies, false),
     ]
@@ -342,12 +348,12 @@ pub fn definition_views(state: &MetaState, owner: Owner) -> Vec<v1::Definition> 
                 .iter()
                 .map(|(key, value)| v1::Setting { key: key.to_string(), value: key.format(value) })
                 .collect(),
-            preset: owner == Owner::Class && !state.catalog.definitions.classes.contains_key(name),
+            preset: owner == Owner::Class && !state.features.projects.classes.contains_key(name),
             volumes: sizes.len() as u64,
             provisioned: sizes.into_iter().fold(0, u64::saturating_add),
         }
     };
-    let definitions = &state.catalog.definitions;
+    let definitions = &state.features.projects;
     if owner == Owner::Project {
         let project = |(name, row): (&String, &Definition)| {
             view(name, &row.properties, &mut volumes_of_project(state, name))
@@ -367,39 +373,10 @@ pub(super) fn volumes_of_class<'a>(
     state: &'a MetaState,
     class: &'a str,
 ) -> impl Iterator<Item = VolumeId> + 'a {
-    state.catalog.entries.keys().copied().filter(move |volume| class_of(state, *volume) == Some(class))
+    let configured = state.features.projects.volumes.keys().copied();
+    configured.filter(move |volume| class_of(state, *volume) == Some(class))
 }
 
 pub(super) fn domain_value(domain: FailureDomain) -> Value {
     Value::Name(if domain == FailureDomain::Zone { "zone" } else { "node" }.into())
-}
-
-/// Returns the command that creates a volume. A volume that does not use the catalog gets a plain command.
-pub(crate) fn creation(
-    state: &MetaState,
-    name: String,
-    size: u64,
-    contents: Contents,
-    plan: Plan,
-    resolved: Resolved,
-) -> Op {
-    let Resolved { class, ref placement, ref policy, expires_after_ms, ref entry, ref key } = resolved;
-    let implied = match contents {
-        Contents::Empty { .. } => Placement::default(),
-        Contents::Clone { branch, .. } => state.branch_placement(branch),
-    };
-    let is_plain = project_of(&name).is_none()
-        && (*placement == implied && *entry == Entry::default())
-        && (policy.is_none() && expires_after_ms.is_none() && key.is_none());
-    match contents {
-        _ if !is_plain => {
-            Op::Catalog(CatalogOp::Create { name, size, contents, plan, resolved: Box::new(resolved) })
-        }
-        Contents::Empty { chunk_shift } => {
-            Op::VolumeCreate { name, geometry: Geometry { size, chunk_shift }, class, plan }
-        }
-        Contents::Clone { branch, generation } => {
-            Op::CloneCreate { branch, generation, name, size, class, plan }
-        }
-    }
 }

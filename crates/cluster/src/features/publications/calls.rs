@@ -1,13 +1,15 @@
 //! The handlers of the calls in `publications.proto`.
 
-use super::{Action, Leader};
+use super::Leader;
 use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
-use crate::core::commands::command::Op;
 use crate::core::sessions::in_use::Part;
 use crate::features::snapshots;
 use crate::registry::{Context, Registry};
+use crate::stored::{
+    SnapshotRelease, VolumeClaim, VolumePublish, VolumeRetire, VolumeUnclaim, VolumeUnpublish,
+};
 use proto::LogIndex;
 use schema::{rpc, v1};
 
@@ -31,12 +33,8 @@ fn publish(
     if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Contents) {
         return Ok(Reply::Wait(until));
     }
-    let action = if request.migratable && !request.read_only {
-        Action::PublishMigratable { host: request.host }
-    } else {
-        Action::Publish { host: request.host, read_only: request.read_only }
-    };
-    Ok(Reply::Propose(Op::Provision { volume, action }))
+    let v1::PublishVolumeRequest { host, read_only, migratable, .. } = request;
+    Ok(Reply::propose(VolumePublish { volume, host, read_only, migratable }))
 }
 
 fn unpublish(
@@ -46,8 +44,8 @@ fn unpublish(
     request: v1::UnpublishVolumeRequest,
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
-    let action = Action::Unpublish { host: non_empty(request.host) }.at(request.revision.map(LogIndex));
-    Ok(Reply::Propose(Op::Provision { volume, action }))
+    let revision = request.revision.map(LogIndex);
+    Ok(Reply::propose(VolumeUnpublish { volume, host: non_empty(request.host), revision }))
 }
 
 fn report_host(
@@ -68,8 +66,7 @@ fn fence_host(
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
     leader.presence.check_dead(cx, call, volume, &request.host)?;
-    let action = Action::Unpublish { host: Some(request.host) };
-    Ok(Reply::Propose(Op::Provision { volume, action }))
+    Ok(Reply::propose(VolumeUnpublish { volume, host: Some(request.host), revision: None }))
 }
 
 fn claim(
@@ -80,12 +77,11 @@ fn claim(
 ) -> Result<Reply<v1::Done>> {
     let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, release, revision, .. } = request;
     let volume = find_volume(cx.state, &name)?;
-    let action = if release {
-        Action::Unclaim { mapping }
-    } else {
-        Action::Claim { host, mapping, ticket, resume }.at(revision.map(LogIndex))
-    };
-    Ok(Reply::Propose(Op::Provision { volume, action }))
+    if release {
+        return Ok(Reply::propose(VolumeUnclaim { volume, mapping }));
+    }
+    let revision = revision.map(LogIndex);
+    Ok(Reply::propose(VolumeClaim { volume, host, mapping, ticket, resume, revision }))
 }
 
 fn retire(
@@ -98,7 +94,7 @@ fn retire(
     if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Whole) {
         return Ok(Reply::Wait(until));
     }
-    Ok(Reply::Propose(Op::Provision { volume, action: Action::Retire }))
+    Ok(Reply::propose(VolumeRetire { volume }))
 }
 
 fn release_snapshot(
@@ -114,6 +110,5 @@ fn release_snapshot(
     {
         return Ok(Reply::Wait(until));
     }
-    let action = Action::ReleaseSnapshot { name: request.snapshot };
-    Ok(Reply::Propose(Op::Provision { volume, action }))
+    Ok(Reply::propose(SnapshotRelease { volume, name: request.snapshot }))
 }

@@ -1,18 +1,21 @@
-//! The handlers of [`Action`], and the calls through which other commands keep the rows consistent.
+//! The commands in `state.proto`, and the functions through which other commands keep the rows consistent.
 
-use super::{Action, Claim, ProvisioningEvent, ProvisioningRefusal, Publication, Usage};
+use super::rows::HOST_MAX;
+use super::{ProvisioningEvent, ProvisioningRefusal};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
-use crate::core::tables::Key;
 use crate::features::{projects, snapshots, volumes};
 use crate::state::MetaState;
+use crate::stored::{
+    Claim, Publication, Retired, SnapshotRelease, VolumeClaim, VolumePublish, VolumeRename, VolumeRetire,
+    VolumeUnclaim, VolumeUnpublish,
+};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::limits::NAME_MAX;
-use proto::{BranchId, NodeId, VolumeId};
+use proto::{BranchId, LogIndex, NodeId, VolumeId};
 use schema::event::EventKind;
 use schema::properties::{Property, Value};
-use schema::publication::HOST_MAX;
 use schema::refusal::{AdminRefusal, ObjectKind};
 
 fn split_ticket(export: &str) -> Option<(&str, u64)> {
@@ -22,15 +25,14 @@ fn split_ticket(export: &str) -> Option<(&str, u64)> {
 
 /// Returns the hosts that may use the volume, if any. A claim that a rollback has ended is omitted.
 pub fn publication(state: &MetaState, volume: VolumeId) -> Option<Publication> {
-    let Usage::Published(publication) = state.usages.get(&volume)? else { return None };
-    let mut publication = publication.clone();
+    let mut publication = state.features.publications.published.get(&volume)?.clone();
     publication.end_claims_if(|branch| branch != state.volumes[&volume].branch);
     Some(publication)
 }
 
 /// Returns the name under which the volume was deleted, if it is retired.
 pub fn retired_name(state: &MetaState, volume: VolumeId) -> Option<&str> {
-    if let Usage::Retired(name) = state.usages.get(&volume)? { Some(name) } else { None }
+    Some(&state.features.publications.retired.get(&volume)?.name)
 }
 
 /// Returns the branch that `NAME:TICKET` denotes, if that ticket is current.
@@ -64,7 +66,7 @@ pub(crate) fn admit_target(
         publication.promote_target();
     }
     publication.locate_target(node);
-    set_usage(state, volume, Some(Usage::Published(publication)));
+    set_publication(state, volume, publication);
     // A writer without a session may be reconnecting, and a node cannot forward reads to itself.
     let session = state.remote_session(branch).filter(|session| session.node != node);
     (!writes)
@@ -79,195 +81,251 @@ pub(crate) fn excluding_host(state: &MetaState, volume: VolumeId) -> Option<Stri
 
 /// Refuses a volume that is published.
 pub(crate) fn check_unpublished(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
-    let Some(Publication { mut hosts, read_only, .. }) = publication(state, volume) else { return Ok(()) };
-    let name = state.live_name(volume)?;
-    let host = hosts.pop_first().unwrap_or_default();
-    Err(ProvisioningRefusal::Published { name, host, read_only }.into())
+    let Some(current) = publication(state, volume) else { return Ok(()) };
+    Err(already_published(state.live_name(volume)?, current))
+}
+
+fn already_published(name: String, mut current: Publication) -> AdminRefusal {
+    let host = current.hosts.pop_first().unwrap_or_default();
+    ProvisioningRefusal::Published { name, host, read_only: current.read_only }.into()
 }
 
 /// Prevents the writer's device from reconnecting, because the branch has changed behind it.
-pub(crate) fn end_claim(state: &mut MetaState, branch: BranchId) {
+pub(super) fn end_claim(state: &mut MetaState, branch: BranchId) {
     let volume = state.branches[&branch].volume;
-    if let Some(Usage::Published(publication)) = state.usages.get_mut(&volume)
-        && publication.end_claims_if(|seen| seen == branch)
-    {
-        state.mark_dirty(Key::Usage(volume));
+    if let Some(publication) = state.features.publications.published.get_mut(&volume) {
+        publication.end_claims_if(|seen| seen == branch);
     }
 }
 
-pub(crate) fn set_usage(state: &mut MetaState, volume: VolumeId, usage: Option<Usage>) {
-    let is_change = match usage {
-        Some(usage) => state.usages.insert(volume, usage.clone()) != Some(usage),
-        None => state.usages.remove(&volume).is_some(),
-    };
-    if is_change {
-        state.mark_dirty(Key::Usage(volume));
-    }
+/// Ends the volume's publication or retirement.
+pub(crate) fn forget_usage(state: &mut MetaState, volume: VolumeId) {
+    state.features.publications.published.remove(&volume);
+    state.features.publications.retired.remove(&volume);
 }
 
-pub(crate) fn dispatch_provisioning(
-    state: &mut MetaState,
-    at: u64,
-    volume: VolumeId,
-    action: &Action,
-) -> Decision {
-    let name = state.live_name(volume)?;
-    match action {
-        Action::Publish { host, read_only } => {
-            apply_publish(state, at, volume, name, host, *read_only, false)?
-        }
-        Action::PublishMigratable { host } => apply_publish(state, at, volume, name, host, false, true)?,
-        Action::Unclaim { mapping } => {
-            if let Some(mut publication) = publication(state, volume) {
-                publication.unclaim(*mapping);
-                set_usage(state, volume, Some(Usage::Published(publication)));
-            }
-        }
-        Action::ClaimAt { revision, .. } | Action::UnpublishAt { revision, .. }
-            if publication(state, volume).is_some_and(|current| current.revision != *revision) =>
-        {
-            return Err(ProvisioningRefusal::Outdated { name }.into());
-        }
-        Action::Unpublish { host } | Action::UnpublishAt { host, .. } => {
-            apply_unpublish(state, at, volume, &name, host.as_ref())?
-        }
-        Action::Claim { host, mapping, ticket, .. } | Action::ClaimAt { host, mapping, ticket, .. } => {
-            let claim = Claim { mapping: *mapping, ticket: *ticket, branch: state.volumes[&volume].branch };
-            apply_claim(
-                state,
-                volume,
-                name,
-                host,
-                claim,
-                matches!(action, Action::Claim { resume: true, .. }),
-            )?;
-        }
-        Action::Retire => apply_retire(state, at, volume, name)?,
-        Action::ReleaseSnapshot { name: snapshot } => {
-            let missing =
-                || AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: format!("{name}@{snapshot}") };
-            let (key, _) = state.snapshot_named(volume, snapshot).ok_or_else(missing)?;
-            snapshots::apply_snapshot_delete(state, at, key, snapshot, true)?;
-        }
-    }
-    Ok(AdminResponse::Done)
-}
-
-fn apply_publish(
-    state: &mut MetaState,
-    at: u64,
-    volume: VolumeId,
-    name: String,
-    host: &str,
-    read_only: bool,
-    migratable: bool,
-) -> Result<(), AdminRefusal> {
-    if !(1..=HOST_MAX).contains(&host.len()) || !host.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-        return Err(ProvisioningRefusal::BadHost.into());
-    }
-    if retired_name(state, volume).is_some() {
-        return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name });
-    }
-    state.check_not_held(volume)?;
-    let mut publication = match publication(state, volume) {
-        Some(current) if current.read_only == read_only && current.hosts.contains(host) => return Ok(()),
-        Some(current) if current.read_only && read_only => current,
-        Some(current) if migratable && current.migration.is_some() => match current.hosts.len() {
-            1 => current,
-            _ => {
-                return Err(
-                    ProvisioningRefusal::TwoHosts { name, hosts: Vec::from_iter(current.hosts) }.into()
-                );
-            }
-        },
-        Some(_) => return check_unpublished(state, volume),
-        None => Publication::new(read_only, migratable, state.applied()),
-    };
-    // The writer's ticket would take the volume from a guest that the orchestrator knows nothing about.
-    // A further reader joins a publication that already keeps such guests out.
+/// Stores a publication, or ends it if no host is left.
+fn set_publication(state: &mut MetaState, volume: VolumeId, publication: Publication) {
+    let published = &mut state.features.publications.published;
     if publication.hosts.is_empty() {
-        state.check_unused(volume, Part::Contents)?;
+        published.remove(&volume);
+    } else {
+        published.insert(volume, publication);
     }
-    publication.hosts.insert(host.into());
-    publication.revise(state.applied());
-    projects::end_unintended_expiry(state, volume);
-    set_usage(state, volume, Some(Usage::Published(publication)));
-    log_provisioning(state, at, ProvisioningEvent::Published { name, host: host.into(), read_only });
+}
+
+/// Refuses a delayed request, which could fence a host or a device that was added after the revision `seen`.
+fn check_revision(state: &MetaState, volume: VolumeId, seen: Option<LogIndex>) -> Result<(), AdminRefusal> {
+    if let Some(seen) = seen
+        && publication(state, volume).is_some_and(|current| current.revision != seen)
+    {
+        return Err(ProvisioningRefusal::Outdated { name: state.live_name(volume)? }.into());
+    }
     Ok(())
 }
 
-fn apply_unpublish(
-    state: &mut MetaState,
-    at: u64,
-    volume: VolumeId,
-    name: &str,
-    host: Option<&String>,
-) -> Result<(), AdminRefusal> {
-    let Some(mut publication) = publication(state, volume) else { return Ok(()) };
-    let is_writer = publication.writer().is_none_or(|writer| host.is_none_or(|host| host == writer));
-    let removed =
-        Vec::from_iter(publication.hosts.extract_if(.., |known| host.is_none_or(|host| host == known)));
-    if is_writer && !publication.read_only && !removed.is_empty() {
-        let branch = state.volumes[&volume].branch;
-        state.check_not_frozen(branch)?;
-        let row = &state.branches[&branch];
-        if row.guest().is_some() {
-            state.apply_release(at, branch, row.epoch);
+impl Apply for VolumePublish {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Never(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let VolumePublish { volume, ref host, read_only, .. } = *self;
+        let migratable = self.migratable && !read_only;
+        let name = state.live_name(volume)?;
+        if !(1..=HOST_MAX).contains(&host.len()) || !host.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+            return Err(ProvisioningRefusal::BadHost.into());
         }
-        state.invalidate_earlier_guests(branch);
-        state.supersede_current_epoch(branch);
-    }
-    // This copy still has the claim of a migration's target, which has seen every write and continues.
-    removed.iter().for_each(|host| publication.end_claim_of(host));
-    set_usage(state, volume, (!publication.hosts.is_empty()).then_some(Usage::Published(publication)));
-    for host in removed {
-        state.restart_age(volume);
-        log_provisioning(state, at, ProvisioningEvent::Unpublished { name: name.into(), host });
-    }
-    Ok(())
-}
-
-fn apply_claim(
-    state: &mut MetaState,
-    volume: VolumeId,
-    name: String,
-    host: &str,
-    claim: Claim,
-    resume: bool,
-) -> Result<(), AdminRefusal> {
-    let is_writer = |publication: &Publication| !publication.read_only && publication.hosts.contains(host);
-    let Some(mut publication) = publication(state, volume).filter(is_writer) else {
-        let host = host.chars().take(HOST_MAX).collect();
-        return Err(ProvisioningRefusal::NotPublished { name, host }.into());
-    };
-    if !resume {
+        if retired_name(state, volume).is_some() {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name });
+        }
+        state.check_not_held(volume)?;
+        let mut publication = match publication(state, volume) {
+            Some(current) if current.read_only == read_only && current.hosts.contains(host) => {
+                return Ok(AdminResponse::Done);
+            }
+            Some(current) if current.read_only && read_only => current,
+            Some(current) if migratable && current.migration.is_some() => match current.hosts.len() {
+                1 => current,
+                _ => {
+                    return Err(
+                        ProvisioningRefusal::TwoHosts { name, hosts: Vec::from_iter(current.hosts) }.into()
+                    );
+                }
+            },
+            Some(current) => return Err(already_published(name, current)),
+            None => Publication::new(read_only, migratable, state.applied()),
+        };
+        // The writer's ticket would take the volume from a guest that the orchestrator knows nothing about.
+        // A further reader joins a publication that already keeps such guests out.
+        if publication.hosts.is_empty() {
+            state.check_unused(volume, Part::Contents)?;
+        }
+        publication.hosts.insert(host.clone());
         publication.revise(state.applied());
-    } else if publication.claims().all(|current| current.mapping != claim.mapping) {
-        return Err(ProvisioningRefusal::Fenced { name }.into());
+        projects::end_unintended_expiry(state, volume);
+        set_publication(state, volume, publication);
+        log_provisioning(state, at, ProvisioningEvent::Published { name, host: host.clone(), read_only });
+        Ok(AdminResponse::Done)
     }
-    publication.set_claim(host, claim);
-    set_usage(state, volume, Some(Usage::Published(publication)));
-    Ok(())
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
 }
 
-fn apply_retire(state: &mut MetaState, at: u64, volume: VolumeId, name: String) -> Result<(), AdminRefusal> {
-    check_unpublished(state, volume)?;
-    if !has_manual_snapshots(state, volume) {
-        return trash_retired(state, at, volume);
+impl Apply for VolumeUnpublish {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    if retired_name(state, volume).is_some() {
-        return Ok(());
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let volume = self.volume;
+        let host = self.host.as_ref();
+        let name = state.live_name(volume)?;
+        check_revision(state, volume, self.revision)?;
+        let Some(mut publication) = publication(state, volume) else { return Ok(AdminResponse::Done) };
+        let is_writer = publication.writer().is_none_or(|writer| host.is_none_or(|host| host == writer));
+        let removed =
+            Vec::from_iter(publication.hosts.extract_if(.., |known| host.is_none_or(|host| host == known)));
+        if is_writer && !publication.read_only && !removed.is_empty() {
+            let branch = state.volumes[&volume].branch;
+            state.check_not_frozen(branch)?;
+            let row = &state.branches[&branch];
+            if row.guest().is_some() {
+                state.apply_release(at, branch, row.epoch);
+            }
+            state.invalidate_earlier_guests(branch);
+            state.supersede_current_epoch(branch);
+        }
+        // This copy still has the claim of a migration's target, which has seen every write and continues.
+        removed.iter().for_each(|host| publication.end_claim_of(host));
+        set_publication(state, volume, publication);
+        for host in removed {
+            state.restart_age(volume);
+            log_provisioning(state, at, ProvisioningEvent::Unpublished { name: name.clone(), host });
+        }
+        Ok(AdminResponse::Done)
     }
-    let suffix = format!(".deleted-{volume}");
-    let (project, own) = name.split_at(name.find('/').map_or(0, |slash| slash + 1));
-    // A project's name must stay whole. If it leaves no room, the rename refuses the result as too long.
-    let kept = NAME_MAX.saturating_sub(project.len() + suffix.len()).max(1);
-    let to = format!("{project}{}{suffix}", &own[..own.len().min(kept)]);
-    volumes::apply_volume_rename(state, at, volume, &name, &to)?;
-    snapshots::forget_policies(state, volume);
-    set_usage(state, volume, Some(Usage::Retired(name.clone())));
-    log_provisioning(state, at, ProvisioningEvent::Retired { name, to });
-    Ok(())
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+}
+
+impl Apply for VolumeClaim {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
+        let VolumeClaim { volume, ref host, mapping, ticket, resume, revision } = *self;
+        let name = state.live_name(volume)?;
+        if !resume {
+            check_revision(state, volume, revision)?;
+        }
+        let is_writer =
+            |publication: &Publication| !publication.read_only && publication.hosts.contains(host);
+        let Some(mut publication) = publication(state, volume).filter(is_writer) else {
+            let host = host.chars().take(HOST_MAX).collect();
+            return Err(ProvisioningRefusal::NotPublished { name, host }.into());
+        };
+        if !resume {
+            publication.revise(state.applied());
+        } else if publication.claims().all(|current| current.mapping != mapping) {
+            return Err(ProvisioningRefusal::Fenced { name }.into());
+        }
+        publication.set_claim(host, Claim { mapping, ticket, branch: state.volumes[&volume].branch });
+        set_publication(state, volume, publication);
+        Ok(AdminResponse::Done)
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+}
+
+impl Apply for VolumeUnclaim {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
+        state.live_volume(self.volume)?;
+        if let Some(mut publication) = publication(state, self.volume) {
+            publication.unclaim(self.mapping);
+            set_publication(state, self.volume, publication);
+        }
+        Ok(AdminResponse::Done)
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+}
+
+impl Apply for SnapshotRelease {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Never(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let full_name = format!("{}@{}", state.live_name(self.volume)?, self.name);
+        let Some((key, _)) = state.snapshot_named(self.volume, &self.name) else {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full_name });
+        };
+        snapshots::apply_snapshot_delete(state, at, key, &self.name, true)?;
+        Ok(AdminResponse::Done)
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+}
+
+impl Apply for VolumeRetire {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let volume = self.volume;
+        let name = state.live_name(volume)?;
+        check_unpublished(state, volume)?;
+        if !has_manual_snapshots(state, volume) {
+            trash_retired(state, at, volume)?;
+            return Ok(AdminResponse::Done);
+        }
+        if retired_name(state, volume).is_some() {
+            return Ok(AdminResponse::Done);
+        }
+        let suffix = format!(".deleted-{volume}");
+        let (project, own) = name.split_at(name.find('/').map_or(0, |slash| slash + 1));
+        // A project's name must stay whole. If it leaves no room, the rename refuses the result as too long.
+        let kept = NAME_MAX.saturating_sub(project.len() + suffix.len()).max(1);
+        let to = format!("{project}{}{suffix}", &own[..own.len().min(kept)]);
+        VolumeRename { volume, from: name.clone(), to: to.clone() }.apply(state, at)?;
+        snapshots::forget_policies(state, volume);
+        state.features.publications.retired.insert(volume, Retired { name: name.clone() });
+        log_provisioning(state, at, ProvisioningEvent::Retired { name, to });
+        Ok(AdminResponse::Done)
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
 }
 
 /// Even with `claim_trash=off`, the volume passes through the trash, which keeps it for as long as it has clones.

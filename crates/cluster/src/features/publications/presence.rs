@@ -4,13 +4,13 @@
 //! for a whole period before it fences a host. See `docs/decisions/0086-failover.md`.
 
 use super::commands::publication;
+use super::rows::HOST_MAX;
 use crate::core::calls::call::Call;
 use crate::features::publications::ProvisioningRefusal;
 use crate::registry::Context;
 use crate::state::MetaState;
 use proto::control::SessionState;
 use proto::{Span, Time, VolumeId};
-use schema::publication::HOST_MAX;
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The view of a publication.
 
-use crate::features::publications::Publication;
+use crate::stored::Publication;
 use schema::v1;
 
 pub(crate) fn publication(publication: Publication) -> v1::Publication {

@@ -10,17 +10,18 @@
 pub use crate::core::branches::seal::commands::GROUP_MAX;
 
 use super::View;
-use crate::core::branches::rows::{RewindPoint, SnapshotState};
 use crate::core::branches::seal::commands::SnapshotOwner;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::{IdlePoint, RewindItem, SnapshotItem};
-use crate::core::commands::dispatch::Decision;
-use crate::core::tables::Key;
-use crate::features::{backups, projects, volumes};
+use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::features::{projects, volumes};
 use crate::state::MetaState;
+use crate::stored::{
+    HistoryDrop, HistoryExtend, HistoryRecord, IdlePoint, Rewind, RewindItem, RewindPoint, SnapshotItem,
+    SnapshotState, ViewId,
+};
 use proto::names::project_of;
 use proto::text::format_minute;
-use proto::{BranchId, DriveId, Geometry, VolumeId};
+use proto::{BranchId, Geometry, SnapshotId, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::event::EventKind;
 use schema::properties::Property;
@@ -85,7 +86,7 @@ pub fn droppable_history(
 }
 
 fn may_drop_history(state: &MetaState, volume: VolumeId) -> bool {
-    !backups::is_paused(state) && !state.has_frozen(volume)
+    !state.is_paused() && !state.has_frozen(volume)
 }
 
 /// The newest command's clock decides, because the command that is being applied may have been delayed.
@@ -93,19 +94,29 @@ fn is_start_of(state: &MetaState, minute_ms: u64) -> bool {
     state.header.clock.wall_ms().checked_sub(minute_ms).is_some_and(|late| late < SEALED_WITHIN_MS)
 }
 
-pub(crate) fn apply_history_record(state: &mut MetaState, at: u64, heads: &[View], minute_ms: u64) -> bool {
-    let item = |&(branch, head): &View| {
-        let volume = state.branches.get(&branch).filter(|row| row.generation == head)?.volume;
-        let is_due = is_start_of(state, minute_ms) && last_minute(state, volume) != Some(minute_ms);
-        is_due.then(|| SnapshotItem {
-            volume,
-            branch,
-            name: format_minute(minute_ms),
-            id: state.applied().0.into(),
-        })
-    };
-    let Some(items) = heads.iter().map(item).collect::<Option<Vec<_>>>() else { return false };
-    state.begin_seal(at, &items, &BTreeMap::new(), 0, SnapshotOwner::History(minute_ms)).is_ok()
+impl Apply for HistoryRecord {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        // `begin_seal` checks the hold of each volume.
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let minute_ms = self.minute_ms;
+        let item = |&ViewId { branch, generation: head }: &ViewId| {
+            let volume = state.branches.get(&branch).filter(|row| row.generation == head)?.volume;
+            let is_due = is_start_of(state, minute_ms) && last_minute(state, volume) != Some(minute_ms);
+            is_due.then(|| SnapshotItem {
+                volume,
+                branch,
+                name: format_minute(minute_ms),
+                id: SnapshotId(state.applied().0.into()),
+            })
+        };
+        let Some(items) = self.heads.iter().map(item).collect::<Option<Vec<_>>>() else { return false };
+        state.begin_seal(at, &items, &BTreeMap::new(), 0, SnapshotOwner::History(minute_ms)).is_ok()
+    }
 }
 
 /// Returns the newest points of a group's branches, if they could stand for this minute too unless the volumes
@@ -130,30 +141,39 @@ pub(super) fn extensible_points(
 /// Returns whether the confirmation is that of the branch's newest session. Without a confirmation, no session may
 /// have existed since the point's seal began.
 pub(super) fn is_idle(state: &MetaState, idle: IdlePoint) -> bool {
-    let Some(point) = state.snapshots.get(&idle.view).and_then(|row| row.rewind) else { return false };
-    idle.confirmed_in.or(point.detached_in) == Some(state.branches[&idle.view.0].epoch)
+    let Some(point) = state.snapshots.get(&idle.view.key()).and_then(|row| row.rewind) else { return false };
+    idle.confirmed_in.or(point.detached_in) == Some(state.branches[&idle.view.branch].epoch)
 }
 
-pub(crate) fn apply_history_extend(state: &mut MetaState, groups: &[Vec<IdlePoint>], minute_ms: u64) -> bool {
-    if !is_start_of(state, minute_ms) {
-        return false;
+impl Apply for HistoryExtend {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        // A held volume must stop only its own group, so `extensible_points` checks the holds.
+        HoldRule::Free
     }
-    let uptime_ms = state.uptime_ms();
-    let mut has_extended = false;
-    for group in groups {
-        let views = Vec::from_iter(group.iter().map(|idle| idle.view));
-        let newest = extensible_points(state, views.iter().map(|view| view.0), minute_ms);
-        if newest.as_ref() != Some(&views) || !group.iter().all(|idle| is_idle(state, *idle)) {
-            continue;
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        let minute_ms = self.minute_ms;
+        if !is_start_of(state, minute_ms) {
+            return false;
         }
-        for view in views {
-            let row = state.snapshots.get_mut(&view).expect("listed above");
-            row.rewind = row.rewind.map(|point| RewindPoint { last_ms: minute_ms, uptime_ms, ..point });
-            state.mark_dirty(Key::Snapshot(view.0, view.1));
-            has_extended = true;
+        let uptime_ms = state.uptime_ms();
+        let mut has_extended = false;
+        for group in &self.groups {
+            let views = Vec::from_iter(group.points.iter().map(|idle| idle.view.key()));
+            let newest = extensible_points(state, views.iter().map(|view| view.0), minute_ms);
+            if newest.as_ref() != Some(&views) || !group.points.iter().all(|idle| is_idle(state, *idle)) {
+                continue;
+            }
+            for view in views {
+                let row = state.snapshots.get_mut(&view).expect("listed above");
+                row.rewind = row.rewind.map(|point| RewindPoint { last_ms: minute_ms, uptime_ms, ..point });
+                has_extended = true;
+            }
         }
+        has_extended
     }
-    has_extended
 }
 
 /// Returns whether these snapshots were sealed together. A single one always was.
@@ -173,31 +193,36 @@ pub(super) fn on_point_sealed(state: &mut MetaState, view: View) {
     }
 }
 
-pub(crate) fn apply_history_drop(
-    state: &mut MetaState,
-    at: u64,
-    points: &[View],
-    for_drive: Option<DriveId>,
-) -> bool {
-    let is_droppable = |view: &View| {
-        state.snapshots.get(view).is_some_and(|row| {
-            row.rewind.is_some()
-                && row.state == SnapshotState::Sealed
-                && may_drop_history(state, row.volume)
-                && state.found_forks(view.0, Some(view.1)).is_empty()
-        })
-    };
-    let views = Vec::from_iter(points.iter().copied().filter(is_droppable));
-    if views.is_empty() {
-        return false;
+impl Apply for HistoryDrop {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        // The history of a held volume expires like any other.
+        HoldRule::Free
     }
-    if let Some(drive) = for_drive {
-        let volumes = BTreeSet::from_iter(views.iter().map(|view| state.branches[&view.0].volume));
-        let names = volumes.into_iter().filter_map(|id| Some(state.any_volume(id)?.name.clone())).collect();
-        state.log_event(at, EventKind::HistoryShortened { names, drive: state.whole_drive(drive) });
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let is_droppable = |view: &View| {
+            state.snapshots.get(view).is_some_and(|row| {
+                row.rewind.is_some()
+                    && row.state() == SnapshotState::Sealed
+                    && may_drop_history(state, row.volume)
+                    && state.found_forks(view.0, Some(view.1)).is_empty()
+            })
+        };
+        let views = Vec::from_iter(self.points.iter().map(|point| point.key()).filter(is_droppable));
+        if views.is_empty() {
+            return false;
+        }
+        if let Some(drive) = self.for_drive {
+            let volumes = BTreeSet::from_iter(views.iter().map(|view| state.branches[&view.0].volume));
+            let names =
+                volumes.into_iter().filter_map(|id| Some(state.any_volume(id)?.name.clone())).collect();
+            state.log_event(at, EventKind::HistoryShortened { names, drive: state.whole_drive(drive) });
+        }
+        drop_points(state, &views);
+        true
     }
-    drop_points(state, &views);
-    true
 }
 
 /// Removes sealed points. A clone of a point keeps its data through the parent link.
@@ -213,37 +238,53 @@ pub(crate) fn drop_points(state: &mut MetaState, views: &[View]) {
     }
 }
 
-pub(crate) fn apply_rewind(state: &mut MetaState, at: u64, items: &[RewindItem]) -> Decision {
-    // One rollback can use up the quota that the next one needs. Each volume therefore has its new size while the
-    // later ones are checked.
-    let mut geometries = BTreeMap::new();
-    let checked = items.iter().try_for_each(|item| {
-        let branch = item.safety.0;
-        if geometries.contains_key(&branch) {
-            return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
+impl Apply for Rewind {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        // `check_rewind` checks the hold of each volume.
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        // One rollback can use up the quota that the next one needs. Each volume therefore has its new size while the
+        // later ones are checked.
+        let mut geometries = BTreeMap::new();
+        let checked = self.items.iter().try_for_each(|item| {
+            let branch = item.safety.branch;
+            if geometries.contains_key(&branch) {
+                return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
+            }
+            let new = check_rewind(state, item)?;
+            let row = state.branches.get_mut(&branch).expect("checked above");
+            geometries.insert(branch, std::mem::replace(&mut row.geometry, new));
+            Ok(())
+        });
+        for (branch, old) in geometries {
+            state.branches.get_mut(&branch).expect("checked above").geometry = old;
         }
-        let new = check_rewind(state, item)?;
-        let row = state.branches.get_mut(&branch).expect("checked above");
-        geometries.insert(branch, std::mem::replace(&mut row.geometry, new));
-        Ok(())
-    });
-    for (branch, old) in geometries {
-        state.branches.get_mut(&branch).expect("checked above").geometry = old;
+        checked?;
+        for item in &self.items {
+            volumes::apply_rollback(
+                state,
+                at,
+                item.volume,
+                item.safety.branch,
+                item.point.key(),
+                &item.plan,
+            )?;
+        }
+        Ok(AdminResponse::Done)
     }
-    checked?;
-    for item in items {
-        volumes::apply_rollback(state, at, item.volume, item.safety.0, item.point, &item.plan)?;
-    }
-    Ok(AdminResponse::Done)
 }
 
 /// Makes all checks of a rollback, and returns the volume's new geometry.
 fn check_rewind(state: &MetaState, item: &RewindItem) -> Result<Geometry, AdminRefusal> {
-    let (branch, safety) = item.safety;
+    let (branch, safety) = item.safety.key();
     state.check_not_held(item.volume)?;
     volumes::check_safety(state, item.volume, branch, Some(safety))?;
-    volumes::check_rollback(state, item.volume, branch, item.point)?;
-    let geometry = volumes::check_rollback_plan(state, branch, item.point, &item.plan)?;
+    volumes::check_rollback(state, item.volume, branch, item.point.key())?;
+    let geometry = volumes::check_rollback_plan(state, branch, item.point.key(), &item.plan)?;
     projects::check_growth(state, item.volume, geometry.size)?;
     Ok(geometry)
 }

@@ -5,8 +5,8 @@
 
 use super::View;
 use super::commands::{extensible_points, is_idle};
-use crate::core::commands::command::IdlePoint;
 use crate::state::MetaState;
+use crate::stored::IdlePoint;
 use proto::bugs::Bug;
 use proto::control::WatchUpdate;
 use proto::{Epoch, NodeId, Span, Time, VolumeId};
@@ -92,7 +92,7 @@ impl IdlePoll {
                     confirmed_in = Some(state.branches()[&view.0].epoch);
                 }
             }
-            let point = IdlePoint { view, confirmed_in };
+            let point = IdlePoint { view: view.into(), confirmed_in };
             if !is_idle(state, point) {
                 return Verdict::Seal;
             }

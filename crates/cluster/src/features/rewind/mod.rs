@@ -12,13 +12,11 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use commands::{
-    apply_history_drop, apply_history_extend, apply_history_record, apply_rewind, drop_points,
-};
+pub(crate) use commands::drop_points;
 pub use commands::{
     are_one_instant, droppable_history, history, last_minute, rewind_group, rewind_window_ms,
 };
-pub use guards::check_proposal;
+pub(crate) use guards::check_window;
 pub(crate) use lookup::{find_points, find_source, histories_on};
 pub(crate) use status::history_view;
 
@@ -28,11 +26,17 @@ use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
 use crate::registry::{self, Context, Feature, Phase, Registry};
 use crate::state::MetaState;
+use crate::stored::{HistoryDrop, HistoryExtend, HistoryRecord, Rewind};
 use proto::{BranchId, Generation, Time};
 use recorder::Recorder;
 use schema::v1::HealthCheck;
 
 type View = (BranchId, Generation);
+
+schema::tables! {
+    /// This feature has no tables of its own.
+    pub(crate) struct Tables in "rewind" {}
+}
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
@@ -42,6 +46,10 @@ pub(crate) struct Leader {
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
+        registry.command::<HistoryRecord>();
+        registry.command::<HistoryExtend>();
+        registry.command::<HistoryDrop>();
+        registry.command::<Rewind>();
         registry.hooks(&Reactions);
     }
 

@@ -16,13 +16,14 @@ use super::commands::{
 };
 use super::idle::{IdlePoll, Verdict};
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
-use crate::features::{backups, snapshots};
+use crate::features::snapshots;
 use crate::registry::Context;
 use crate::state::MetaState;
+use crate::stored::{HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, ViewId};
 use proto::{Epoch, Span, Time, VolumeId};
 use schedule::calendar::MINUTE;
+use schema::v1::HoldKind;
 use std::collections::BTreeMap;
 
 /// No seal begins later in its minute than this, so that it can end in time.
@@ -148,7 +149,7 @@ impl Recorder {
                     // A group that does not fit waits for the next command, and must not be sealed.
                     let Some(left) = room.checked_sub(points.len()) else { continue };
                     room = left;
-                    groups.push(points);
+                    groups.push(IdleGroup { points });
                 }
                 // A leader that has begun late in the minute needs the remaining time for the seal.
                 Verdict::AwaitAnswers if cx.core.wall_ms < minute_ms + GROUP_WAIT_MS => {}
@@ -157,7 +158,8 @@ impl Recorder {
             }
         }
         if !groups.is_empty() && !self.poll.is_gathering(cx.core.now) {
-            cx.core.propose_internal(ProposalKey::HistoryExtension, Op::HistoryExtend { groups, minute_ms });
+            cx.core
+                .propose_internal(ProposalKey::HistoryExtension, HistoryExtend { groups, minute_ms }.into());
         }
     }
 
@@ -176,12 +178,13 @@ impl Recorder {
                 let expired = droppable_history(state, volume)
                     .take_while(|(_, point)| point.uptime_ms + age < uptime_ms);
                 let room = POINTS_PER_COMMAND - points.len();
-                points.extend(expired.map(|(view, _)| view).take(room));
+                points.extend(expired.map(|(view, _)| ViewId::from(view)).take(room));
             }
         }
         self.is_expiring = points.len() == POINTS_PER_COMMAND;
         if !points.is_empty() {
-            cx.core.propose_internal(ProposalKey::HistoryExpiry, Op::HistoryDrop { points, for_drive: None });
+            cx.core
+                .propose_internal(ProposalKey::HistoryExpiry, HistoryDrop { points, for_drive: None }.into());
         }
     }
 }
@@ -197,7 +200,7 @@ fn seal_group(cx: &mut Context, first: VolumeId, members: &[VolumeId], minute_ms
             continue;
         }
         if cx.core.can_seal_now(state, branch) {
-            heads.push((branch, row.generation));
+            heads.push(ViewId { branch, generation: row.generation });
         } else if row.session.is_none() && state.is_healthy(branch) {
             // After a crash, the replicas may differ until a session has reconciled them.
             cx.core.planner.want_session(branch, cx.core.now);
@@ -209,7 +212,7 @@ fn seal_group(cx: &mut Context, first: VolumeId, members: &[VolumeId], minute_ms
     for volume in members {
         cx.core.proposed_with.insert(*volume, first);
     }
-    cx.core.propose_internal(ProposalKey::HistoryRecord(first), Op::HistoryRecord { heads, minute_ms });
+    cx.core.propose_internal(ProposalKey::HistoryRecord(first), HistoryRecord { heads, minute_ms }.into());
 }
 
 /// Returns the reason why a volume outside the trash must not get a new point now.
@@ -226,7 +229,7 @@ fn interruption(core: &Core, state: &MetaState, volume: VolumeId) -> Option<Stri
         return Some(format!("the volume is {}", hold.reason));
     } else if !core.clock_is_trusted(state) {
         "the metad leader's clock differs from the nodes' clocks"
-    } else if backups::is_paused(state) || state.has_frozen(volume) {
+    } else if state.is_paused() || state.has_frozen(volume) {
         // New points could neither expire nor give way.
         "the metadata was restored; see blockctl recovery review"
     } else if core.session_status(branch, row).is_some_and(|status| status.waiting.is_some()) {
@@ -241,7 +244,7 @@ fn interruption(core: &Core, state: &MetaState, volume: VolumeId) -> Option<Stri
 fn lifetime_ms(state: &MetaState, volume: VolumeId) -> u64 {
     // A recall or the update of a standby may have to flatten the volume, and cannot wait for hours.
     let has_job = |branch| state.running_job(branch).is_some() && !state.is_consolidating(branch);
-    let is_held_by_daemon = state.hold(volume).is_some_and(|hold| hold.kind != "importing");
+    let is_held_by_daemon = state.hold(volume).is_some_and(|hold| hold.kind() != HoldKind::Importing);
     let is_in_the_way = is_held_by_daemon && state.branches_of(volume).any(has_job);
     if is_in_the_way { 0 } else { rewind_window_ms(state, volume) }
 }

@@ -2,16 +2,20 @@
 
 use super::Leader;
 use super::status::{cold_snapshot_views, snapshot_view, snapshot_views};
-use crate::core::branches::rows::SnapshotState;
 use crate::core::branches::seal::commands::GROUP_MAX;
 use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty, required_name};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::{Op, SnapshotItem};
 use crate::core::sessions::in_use::Part;
 use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
+use crate::stored::{
+    SnapshotCreate, SnapshotDelete, SnapshotItem, SnapshotLabel, SnapshotProtect, SnapshotRename,
+    SnapshotState, SnapshotsStarted,
+};
+use proto::SnapshotId;
+use proto::protobuf::Sorted;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::request::parse_id;
 use schema::roles::privileges::{ERASE, FORCE, PROTECT};
@@ -56,18 +60,19 @@ fn create(
             volume,
             branch: cx.state.volumes()[&volume].branch,
             name: name.snapshot,
-            id,
+            id: SnapshotId(id),
         });
     }
-    let op = Op::SnapshotCreate { items: items.clone(), labels, protect_until_ms: request.protect_until_ms };
-    cx.core.propose_seal(cx.state, call, &items, op)
+    let op = SnapshotCreate { items: items.clone(), labels, protect_until_ms: request.protect_until_ms };
+    cx.core.propose_seal(cx.state, call, &items, op.into())
 }
 
 /// Responds once all new snapshots are sealed, or any is gone.
 fn when_sealed(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Snapshots>> {
-    let AdminResponse::SnapshotsStarted { keys } = output else { return Err(AdminRefusal::OutcomeUnknown) };
+    let started = output.get::<SnapshotsStarted>()?;
+    let keys = Vec::from_iter(started.views.iter().map(|id| id.key()));
     let state = view.state;
-    if view.core.awaits_mark(state, keys) {
+    if view.core.awaits_mark(state, &keys) {
         return Ok(None);
     }
     let Some(rows) = keys.iter().map(|key| state.snapshots().get(key)).collect::<Option<Vec<_>>>() else {
@@ -75,7 +80,7 @@ fn when_sealed(view: &View, call: &Call, output: &AdminResponse) -> Result<Optio
         call.hide(&mut names);
         return Err(AdminRefusal::SealAborted { names });
     };
-    if rows.iter().any(|row| row.state != SnapshotState::Sealed) {
+    if rows.iter().any(|row| row.state() != SnapshotState::Sealed) {
         return Ok(None);
     }
     let snapshots = keys.iter().filter_map(|key| snapshot_view(state, *key)).collect();
@@ -131,7 +136,7 @@ fn rename(
     // Under another name, a safety snapshot would be an ordinary one.
     require_erase_if_safety(cx.state, call, &name.volume, &name.snapshot)?;
     let ((branch, generation), from) = find_snapshot(cx.state, &name)?;
-    Ok(Reply::Propose(Op::SnapshotRename { branch, generation, from, to: request.to }))
+    Ok(Reply::propose(SnapshotRename { branch, generation, from, to: request.to }))
 }
 
 fn delete(
@@ -149,7 +154,7 @@ fn delete(
         return Ok(Reply::Wait(until));
     }
     let (branch, generation) = key;
-    Ok(Reply::Propose(Op::SnapshotDelete { branch, generation, name }))
+    Ok(Reply::propose(SnapshotDelete { branch, generation, name }))
 }
 
 fn protect(
@@ -163,7 +168,7 @@ fn protect(
         call.require(FORCE)?;
     }
     let ((branch, generation), name) = find_snapshot(cx.state, &required_name(request.name)?)?;
-    Ok(Reply::Propose(Op::SnapshotProtect { branch, generation, name, until_ms: request.until_ms, force }))
+    Ok(Reply::propose(SnapshotProtect { branch, generation, name, until_ms: request.until_ms, force }))
 }
 
 fn label(
@@ -175,7 +180,7 @@ fn label(
     let set = call.stored_labels(request.set, request.marks.as_ref())?;
     let remove = call.stored_keys(&request.remove, request.unmark.as_ref())?;
     let ((branch, generation), name) = find_snapshot(cx.state, &required_name(request.name)?)?;
-    Ok(Reply::Propose(Op::SnapshotLabel { branch, generation, name, set, remove }))
+    Ok(Reply::propose(SnapshotLabel { branch, generation, name, set, remove: Sorted(remove) }))
 }
 
 fn await_freeze(

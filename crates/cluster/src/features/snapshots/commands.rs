@@ -4,29 +4,33 @@
 //! Deleting a snapshot removes its row and queues new retention lists (`core/branches/retention.rs`). The drives free
 //! the space later; the command never waits for them.
 
+use crate::core::branches::snapshots::check_protection;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_labels, check_name};
 use crate::core::sessions::in_use::Part;
-use crate::core::tables::Key;
 use crate::features::publications;
 use crate::state::MetaState;
+use crate::stored::{SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRename};
 use proto::{BranchId, Generation, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use std::collections::{BTreeMap, BTreeSet};
 
 type SnapshotKey = (BranchId, Generation);
 
 /// The maximum number of names listed in a refusal.
 const NAMES_SHOWN_MAX: usize = 10;
 
-/// Refuses a protection that has already ended. 0 stands for no protection.
-pub(crate) fn check_protection(at: u64, until_ms: u64) -> Result<(), AdminRefusal> {
-    if (1..=at).contains(&until_ms) {
-        return Err(AdminRefusal::ProtectionInPast { until_ms, now_ms: at });
+impl Apply for SnapshotDelete {
+    type Output = Decision;
+
+    fn hold(&self, state: &MetaState) -> HoldRule {
+        state.owner_rule(self.branch, HoldRule::Never)
     }
-    Ok(())
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        apply_snapshot_delete(state, at, (self.branch, self.generation), &self.name, false)
+    }
 }
 
 /// Deletes a snapshot. With `allow_clones`, their parent links keep its data until the last of them is gone.
@@ -58,72 +62,80 @@ pub(crate) fn apply_snapshot_delete(
     Ok(AdminResponse::Done)
 }
 
-pub(crate) fn apply_snapshot_rename(
-    state: &mut MetaState,
-    at: u64,
-    key: SnapshotKey,
-    from: &str,
-    to: &str,
-) -> Decision {
-    check_name(to)?;
-    let volume = state.sealed_snapshot(key, from)?.volume;
-    let old = state.snapshot_name(key.0, key.1);
-    if state.index.snapshots.contains_key(&(volume, to.to_owned())) {
-        let name = format!("{}@{to}", state.volumes[&volume].name);
-        return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name });
+impl Apply for SnapshotRename {
+    type Output = Decision;
+
+    fn hold(&self, state: &MetaState) -> HoldRule {
+        state.owner_rule(self.branch, HoldRule::Never)
     }
-    state.index.snapshots.remove(&(volume, from.to_owned()));
-    state.index.snapshots.insert((volume, to.to_owned()), key);
-    to.clone_into(&mut state.snapshots.get_mut(&key).expect("looked up above").name);
-    state.mark_dirty(Key::Snapshot(key.0, key.1));
-    let new = state.snapshot_name(key.0, key.1);
-    state.log_event(at, EventKind::SnapshotRenamed { from: old, to: new });
-    Ok(AdminResponse::Done)
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let SnapshotRename { from, to, .. } = self;
+        let key = (self.branch, self.generation);
+        check_name(to)?;
+        let volume = state.sealed_snapshot(key, from)?.volume;
+        let old = state.snapshot_name(key.0, key.1);
+        if state.index.snapshots.contains_key(&(volume, to.clone())) {
+            let name = format!("{}@{to}", state.volumes[&volume].name);
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name });
+        }
+        state.index.snapshots.remove(&(volume, from.clone()));
+        state.index.snapshots.insert((volume, to.clone()), key);
+        to.clone_into(&mut state.snapshots.get_mut(&key).expect("looked up above").name);
+        let new = state.snapshot_name(key.0, key.1);
+        state.log_event(at, EventKind::SnapshotRenamed { from: old, to: new });
+        Ok(AdminResponse::Done)
+    }
 }
 
-/// Sets the protection. Shortening a protection that is in force requires `force`.
-pub(crate) fn apply_snapshot_protect(
-    state: &mut MetaState,
-    at: u64,
-    key: SnapshotKey,
-    name: &str,
-    until_ms: u64,
-    force: Option<&String>,
-) -> Decision {
-    check_protection(at, until_ms)?;
-    let old = state.sealed_snapshot(key, name)?.protected_until(at, state.uptime_ms()).unwrap_or(0);
-    let full_name = state.snapshot_name(key.0, key.1);
-    let shorter = until_ms < old;
-    if shorter && force.is_none() {
-        return Err(AdminRefusal::ProtectionShortened { name: full_name, until_ms: old });
+impl Apply for SnapshotProtect {
+    type Output = Decision;
+
+    fn hold(&self, state: &MetaState) -> HoldRule {
+        state.owner_rule(self.branch, HoldRule::BetweenJobs)
     }
-    let until_uptime_ms = state.protection_uptime(at, until_ms);
-    let row = state.snapshots.get_mut(&key).expect("looked up above");
-    let at_least = if shorter { 0 } else { row.protect_until_uptime_ms };
-    row.protect_until_ms = until_ms;
-    row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
-    state.mark_dirty(Key::Snapshot(key.0, key.1));
-    let forced = force.filter(|_| shorter).cloned();
-    state.log_event(at, EventKind::SnapshotProtected { name: full_name, until_ms, forced });
-    Ok(AdminResponse::Done)
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let key = (self.branch, self.generation);
+        let until_ms = self.until_ms;
+        check_protection(at, until_ms)?;
+        let old = state.sealed_snapshot(key, &self.name)?.protected_until(at, state.uptime_ms()).unwrap_or(0);
+        let full_name = state.snapshot_name(key.0, key.1);
+        let shorter = until_ms < old;
+        if shorter && self.force.is_none() {
+            return Err(AdminRefusal::ProtectionShortened { name: full_name, until_ms: old });
+        }
+        let until_uptime_ms = state.protection_uptime(at, until_ms);
+        let row = state.snapshots.get_mut(&key).expect("looked up above");
+        let at_least = if shorter { 0 } else { row.protect_until_uptime_ms };
+        row.protect_until_ms = until_ms;
+        row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
+        let forced = self.force.clone().filter(|_| shorter);
+        state.log_event(at, EventKind::SnapshotProtected { name: full_name, until_ms, forced });
+        Ok(AdminResponse::Done)
+    }
 }
 
-pub(crate) fn apply_snapshot_label(
-    state: &mut MetaState,
-    key: SnapshotKey,
-    name: &str,
-    set: &BTreeMap<String, String>,
-    remove: &BTreeSet<String>,
-) -> Decision {
-    let mut labels = state.sealed_snapshot(key, name)?.labels.clone();
-    labels.retain(|k, _| !remove.contains(k));
-    labels.extend(set.iter().map(|(k, v)| (k.clone(), v.clone())));
-    check_labels(&labels)?;
-    if state.snapshots[&key].labels != labels {
+impl Apply for SnapshotLabel {
+    type Output = Decision;
+
+    fn hold(&self, state: &MetaState) -> HoldRule {
+        state.owner_rule(self.branch, HoldRule::BetweenJobs)
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
+        let key = (self.branch, self.generation);
+        let mut labels = state.sealed_snapshot(key, &self.name)?.labels.clone();
+        labels.retain(|k, _| !self.remove.contains(k));
+        labels.extend(self.set.clone());
+        check_labels(&labels)?;
         state.snapshots.get_mut(&key).expect("looked up above").labels = labels;
-        state.mark_dirty(Key::Snapshot(key.0, key.1));
+        Ok(AdminResponse::Done)
     }
-    Ok(AdminResponse::Done)
+
+    fn request_text(&self, state: &MetaState) -> Option<String> {
+        Some(format!("new labels for snapshot {}@{}", state.branch_name(self.branch), self.name))
+    }
 }
 
 // Deleting a volume with snapshots.
@@ -162,11 +174,10 @@ pub(crate) fn check_snapshots_allow_delete(
 pub(crate) fn forget_snapshots(state: &mut MetaState, branch: BranchId) {
     let rows = state.snapshots.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
     for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
-        let row = state.snapshots.remove(&key).expect("listed above");
-        state.index.remove_snapshot(key, &row);
-        state.unswept_snapshots.insert(key, row);
+        state.index.remove_snapshot(key, &state.snapshots[&key]);
+        // A move writes nothing, so the command stays small however long the history is.
+        state.snapshots.move_to(&mut state.unswept_snapshots, &key);
     }
     state.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
     state.index.sealing.remove(&branch);
-    state.mark_dirty(Key::Branch(branch));
 }

@@ -3,20 +3,13 @@
 mod calls;
 pub(crate) mod commands;
 pub mod policy;
-pub mod rows;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use calls::require_erase_if_safety;
-pub(crate) use commands::{
-    apply_snapshot_delete, apply_snapshot_label, apply_snapshot_protect, apply_snapshot_rename,
-    check_snapshots_allow_delete, forget_snapshots,
-};
-pub(crate) use policy::commands::{
-    apply_policy_attach, apply_policy_create, apply_policy_delete, apply_policy_detach, apply_policy_run,
-    apply_quota, forget_policies, quota_demand,
-};
+pub(crate) use commands::{apply_snapshot_delete, check_snapshots_allow_delete, forget_snapshots};
+pub(crate) use policy::commands::{apply_policy_attach, forget_policies, max_snapshots, quota_demand};
 pub use policy::commands::{check_quota, find_policy, policies, policies_of, policy_bindings, quota};
 
 use crate::core::calls::ids::ProposalKey;
@@ -25,12 +18,24 @@ use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
 use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::state::MetaState;
+use crate::stored::{
+    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, SnapshotDelete,
+    SnapshotLabel, SnapshotProtect, SnapshotRename,
+};
 use policy::PolicyScheduler;
 use policy::commands::{check_snapshot_bound, on_run_aborted, on_run_sealed};
 use proto::{Time, VolumeId};
 use schema::refusal::AdminRefusal;
+use schema::table::Table;
 use schema::v1::HealthCheck;
 use std::collections::BTreeMap;
+
+schema::tables! {
+    /// This feature's part of the replicated state.
+    pub(crate) struct Tables in "snapshots" {
+        quotas: Table<VolumeId, Quota>,
+    }
+}
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
@@ -40,6 +45,16 @@ pub(crate) struct Leader {
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
+        registry.command::<SnapshotDelete>();
+        registry.command::<SnapshotRename>();
+        registry.command::<SnapshotProtect>();
+        registry.command::<SnapshotLabel>();
+        registry.command::<PolicyCreate>();
+        registry.command::<PolicyDelete>();
+        registry.command::<PolicyAttach>();
+        registry.command::<PolicyDetach>();
+        registry.command::<PolicyRun>();
+        registry.command::<QuotaSet>();
         registry.hooks(&Reactions);
         calls::register(registry);
         policy::calls::register(registry);
@@ -77,6 +92,12 @@ impl Feature for Leader {
 struct Reactions;
 
 impl Hooks for Reactions {
+    fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
+        let all_exist =
+            state.features.snapshots.quotas.keys().all(|volume| state.any_volume(*volume).is_some());
+        if all_exist { Ok(()) } else { Err("a snapshot quota refers to a missing volume") }
+    }
+
     fn check_snapshot(
         &self,
         state: &MetaState,

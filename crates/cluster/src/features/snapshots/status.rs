@@ -1,8 +1,8 @@
 //! The views of snapshots.
 
-use crate::core::branches::rows::SnapshotState;
 use crate::features::snapshots::policy::policy_label;
 use crate::state::MetaState;
+use crate::stored::SnapshotState;
 use proto::{BranchId, Generation, VolumeId};
 use schema::{marks, v1};
 use std::collections::BTreeSet;
@@ -13,12 +13,12 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
     Some(v1::Snapshot {
         full_name: format!("{volume}@{}", s.name),
         name: Some(v1::SnapshotName { volume, snapshot: s.name.clone() }),
-        id: s.id.to_be_bytes().to_vec(),
+        id: s.id.0.to_be_bytes().to_vec(),
         branch: key.0.0,
         generation: key.1.0,
         size: s.size,
-        cold: state.hold(s.volume).is_some_and(|hold| matches!(hold.kind.parse(), Ok(v1::HoldKind::Cold))),
-        sealed: s.state == SnapshotState::Sealed,
+        cold: state.hold(s.volume).is_some_and(|hold| hold.kind() == v1::HoldKind::Cold),
+        sealed: s.state() == SnapshotState::Sealed,
         damaged: state.is_view_damaged(key),
         created_ms: s.created_ms,
         group: s.group.map_or(0, |g| g.0),
@@ -28,7 +28,7 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
             .protected_until(state.header().clock.wall_ms(), state.uptime_ms())
             .unwrap_or(s.protect_until_ms),
         clones: state.clones_of(key),
-        policy: s.policy.map(|made| policy_label(state, made.policy)).unwrap_or_default(),
+        policy: s.policy.map(|made| policy_label(state, made.schedule)).unwrap_or_default(),
         unconfirmed: u32::try_from(state.drives_with_pending_list(key.0).len()).unwrap_or(u32::MAX),
     })
 }
@@ -49,7 +49,7 @@ pub(super) fn cold_snapshot_views(state: &MetaState, only: Option<VolumeId>) -> 
     for (id, volume) in state.volumes().iter().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
         let listed = state.backups().cold_snapshots(*id).unwrap_or_default();
         // A snapshot is in both places while its volume is being freed or recalled.
-        let local = BTreeSet::from_iter(state.snapshots_of(*id).map(|(_, row)| row.id.to_be_bytes()));
+        let local = BTreeSet::from_iter(state.snapshots_of(*id).map(|(_, row)| row.id.0.to_be_bytes()));
         let is_local = |wanted: &[u8]| local.contains(wanted);
         views.extend(listed.iter().filter(|cold| !is_local(&cold.id)).map(|cold| v1::Snapshot {
             full_name: format!("{}@{}", volume.name, cold.name),

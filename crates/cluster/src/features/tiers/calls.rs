@@ -4,20 +4,20 @@ use super::{Leader, cache, lifecycle, standbys};
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
-use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::Op;
 use crate::core::sessions::in_use::Part;
 use crate::features::backups::calls::{register_plan, register_read};
 use crate::features::backups::context::{BackupContext, invalid};
-use crate::features::backups::plan::{Plan, find_receipt, never_cached};
-use crate::registry::{Context, Registry, View};
+use crate::features::backups::plan::{Plan, accepted};
+use crate::registry::{Context, Registry};
+use crate::stored::TierMove;
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
-use schema::backups::{Record, RepositoryConfig, Task, TaskState, Work};
-use schema::refusal::AdminRefusal;
+use schema::backups::state::Task;
 use schema::roles::privileges::ERASE;
+use schema::rows::task_work::Work;
+use schema::rows::{AgeReset, ArchiveWork, ColdState, ColdVolume, RecallWork, RepositoryConfig, TierConfig};
 use schema::rpc;
-use schema::tiers::{AgeReset, ColdState, ColdVolume, Tier, TierConfig, TierWork};
+use schema::tiers::Tier;
 use schema::v1::{self, EventKind};
 
 /// For how long a provisioner cannot repeat a recall that has failed. Each attempt may download the whole volume.
@@ -28,11 +28,11 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     register_read!(registry, rpc::ListVolumeTiers, list_volume_tiers);
     register_plan!(registry, rpc::SetTier, set_tier);
     register_plan!(registry, rpc::UnsetTier, unset_tier);
-    registry.change(rpc::MoveToTier, move_to_tier, report_move).sees_dry_run();
+    registry.change(rpc::MoveToTier, move_to_tier, accepted).sees_dry_run();
     register_plan!(registry, rpc::RecallVolume, recall_volume);
 
     register_read!(registry, rpc::ListStandbys, standbys::list_standbys);
-    registry.change(rpc::AddStandbys, standbys::add_standbys, never_cached).sees_dry_run();
+    registry.change(rpc::AddStandbys, standbys::add_standbys, accepted).sees_dry_run();
     register_plan!(registry, rpc::SyncStandbys, standbys::sync_standbys);
     register_plan!(registry, rpc::PromoteStandbys, standbys::promote_standbys);
     register_plan!(registry, rpc::RemoveStandbys, standbys::remove_standbys);
@@ -46,7 +46,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::DeleteByRule, lifecycle::delete_by_rule, finish::done).sees_dry_run();
 
     register_read!(registry, rpc::ShowCache, cache::show_cache);
-    registry.change(rpc::SetCache, cache::set_cache, never_cached).sees_dry_run();
+    registry.change(rpc::SetCache, cache::set_cache, accepted).sees_dry_run();
     register_plan!(registry, rpc::ClearCache, cache::clear_cache);
 }
 
@@ -84,7 +84,7 @@ fn list_volume_tiers(cx: &BackupContext, request: v1::ListByVolumeRequest) -> Re
             used_bytes,
             cold_state: inventory
                 .cold_copy(volume)
-                .map(|cold| cold.state.to_api())
+                .map(|cold| cold.state().to_api())
                 .unwrap_or_default()
                 .into(),
             last_used_ms: volume.usage.as_ref().map_or(0, |usage| usage.last_used_ms),
@@ -98,7 +98,7 @@ fn list_volume_tiers(cx: &BackupContext, request: v1::ListByVolumeRequest) -> Re
 fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Plan<'a>> {
     let tier = tier_of(request.tier())?;
     let kind = tier.location_kind();
-    let old = cx.records.value::<TierConfig>(tier.as_str()).unwrap_or_default();
+    let old = cx.tables.value::<TierConfig>(tier.as_str()).unwrap_or_default();
     let config = TierConfig {
         location: request.location.unwrap_or(old.location),
         max_bytes: request.max_bytes.or(old.max_bytes).filter(|max| *max > 0),
@@ -109,7 +109,7 @@ fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Pl
     };
     let location = &config.location;
     let other = if tier == Tier::Hot { Tier::Warm } else { Tier::Hot };
-    let dependency = if location.is_empty() {
+    let plan = if location.is_empty() {
         return refuse(format!("the {tier} tier is a {kind}"), format!("name it with --{kind}"));
     } else if !(0.0..1e15).contains(&config.cost_per_gb) {
         return refuse(
@@ -117,24 +117,21 @@ fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Pl
             "give a price such as 0.03".into(),
         );
     } else if tier == Tier::Cold {
-        RepositoryConfig::key(&cx.repository(Some(location))?)
+        Plan::new(cx).depend_on::<RepositoryConfig>(&cx.repository(Some(location))?)
     } else if !cx.state.pool_exists(location) {
         return Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such pool: {location}"))
             .fix("blockctl pool list")
             .into());
-    } else if cx.records.find::<TierConfig>(other.as_str()).is_some_and(|other| other.location == *location) {
+    } else if cx.tables.find::<TierConfig>(other.as_str()).is_some_and(|other| other.location == *location) {
         return refuse(
             format!("pool {location} is the {other} tier"),
             format!("use another pool, or run: blockctl tier remove {other}"),
         );
     } else {
-        TierConfig::key(other.as_str())
+        Plan::new(cx).depend_on::<TierConfig>(other.as_str())
     };
     let message = format!("Set the {tier} tier to {kind} {location}");
-    Ok(Plan::new(cx)
-        .depend_on(dependency)
-        .put(tier.as_str(), &config)
-        .report(EventKind::LifecycleTierSet, message))
+    Ok(plan.put(tier.as_str(), &config).report(EventKind::LifecycleTierSet, message))
 }
 
 fn unset_tier<'a>(cx: &'a BackupContext, request: v1::UnsetTierRequest) -> Result<Plan<'a>> {
@@ -145,11 +142,12 @@ fn unset_tier<'a>(cx: &'a BackupContext, request: v1::UnsetTierRequest) -> Resul
 }
 
 fn needs_recall(cx: &BackupContext, volume: VolumeId) -> bool {
-    cx.records.find::<ColdVolume>(&volume.0.to_string()).is_some_and(|cold| cold.state != ColdState::Recalled)
+    cx.tables
+        .find::<ColdVolume>(&volume.0.to_string())
+        .is_some_and(|cold| cold.state() != ColdState::Recalled)
 }
 
-/// A move into or out of the cold tier is a task, which the plan starts. A move between two pools is the same job as
-/// for `MoveVolume`, and so needs a second command after the plan.
+/// A move into or out of the cold tier is a task. A move between two pools is the same job as for `MoveVolume`.
 fn move_to_tier(
     _: &mut Leader,
     cx: &mut Context,
@@ -158,39 +156,11 @@ fn move_to_tier(
 ) -> Result<Reply<v1::Accepted>> {
     let tier = tier_of(request.tier())?;
     let name = request.name;
-    match find_receipt(cx.state, call) {
-        None => {
-            let id = find_volume(cx.state, &name)?;
-            if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[id], Part::Whole) {
-                return Ok(Reply::Wait(until));
-            }
-            let cx = &BackupContext::checked(cx.core, cx.state, call)?;
-            plan_tier_change(cx, id, name, tier)?.into_reply(call)
-        }
-        Some(accepted) if accepted.jobs.is_empty() => {
-            let id = find_volume(cx.state, &name)?;
-            let cx = &BackupContext::checked(cx.core, cx.state, call)?;
-            let config =
-                cx.records.value::<TierConfig>(tier.as_str()).ok_or(AdminRefusal::Changed { name })?;
-            move_to_pool(cx, id, config.location).map(Reply::Propose)
-        }
-        Some(accepted) => Ok(Reply::Now(accepted)),
+    let id = find_volume(cx.state, &name)?;
+    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[id], Part::Whole) {
+        return Ok(Reply::Wait(until));
     }
-}
-
-/// Adds the job of a move between two pools to the plan's response.
-fn report_move(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Accepted>> {
-    // The cached result of the move can outlast the receipt.
-    let mut accepted = find_receipt(view.state, call).unwrap_or_default();
-    accepted.jobs.extend(finish::started_job(view, call, output)?.map(|job| job.id));
-    Ok(Some(accepted))
-}
-
-fn move_to_pool(cx: &BackupContext, id: VolumeId, pool: String) -> Result<Op> {
-    cx.core.plan_move(cx.state, id, Some(pool), None, None, cx.volume(id).used)
-}
-
-fn plan_tier_change<'a>(cx: &'a BackupContext, id: VolumeId, name: String, tier: Tier) -> Result<Plan<'a>> {
+    let cx = &BackupContext::new(cx.core, cx.state, Some(call));
     let inventory = cx.inventory();
     let (current, bytes) = inventory.placement(&cx.volume(id));
     let config = inventory
@@ -206,20 +176,17 @@ fn plan_tier_change<'a>(cx: &'a BackupContext, id: VolumeId, name: String, tier:
         let failure =
             Failure::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold")).fix(fix);
         cx.check_unneeded(id).map_err(|refusal| failure.cause(refusal.failure().message))?;
-        return Ok(plan.start([Work::Tier(TierWork::Archive { volume: name, rule: None })]));
+        return plan.start([Work::Archive(ArchiveWork { volume: name, rule: None })]).into_reply();
     } else if needs_recall(cx, id) {
-        return Ok(plan.start([Work::Tier(TierWork::Recall {
-            volume: name,
-            tier: Some(tier),
-            abandon: false,
-            skip_damaged: false,
-        })]));
+        let work = RecallWork { volume: name, tier: Some(tier.to_api().into()), ..RecallWork::default() };
+        return plan.start([Work::Recall(work)]).into_reply();
     }
     let message = format!("Moving volume {name} to the {tier} tier (pool {pool})");
-    // A move that does not fit into the pool must leave no event, and must not pass a dry run.
-    move_to_pool(cx, id, pool)?;
+    let relocation = cx.core.plan_move(cx.state, id, Some(pool), None, None, cx.volume(id).used)?;
     // Otherwise a rule could move the volume back within the hour.
-    Ok(plan.put(&id.0.to_string(), &AgeReset(cx.now_ms)).report(EventKind::LifecycleMoved, message))
+    let plan = plan.put(&id.0.to_string(), &AgeReset { since_ms: cx.now_ms });
+    let change = plan.report(EventKind::LifecycleMoved, message).into_change()?;
+    Ok(Reply::Plan(TierMove { change, relocation }.into()))
 }
 
 fn recall_volume<'a>(cx: &'a BackupContext, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {
@@ -237,7 +204,7 @@ fn recall_volume<'a>(cx: &'a BackupContext, request: v1::RecallVolumeRequest) ->
     if cx.is_provisioner() {
         return recall_for_provisioner(cx, id, volume);
     }
-    Ok(Plan::new(cx).start([Work::Tier(TierWork::Recall { volume, tier: None, abandon, skip_damaged })]))
+    Ok(Plan::new(cx).start([Work::Recall(RecallWork { volume, tier: None, abandon, skip_damaged })]))
 }
 
 /// A provisioner repeats its request until the volume is back, and no person looks at the situation first.
@@ -246,22 +213,23 @@ fn recall_for_provisioner<'a>(cx: &'a BackupContext, id: VolumeId, volume: Strin
         .fix(format!("blockctl volume move --recall {volume}"));
     let is_recall =
         |task: &&Task| task.work.kind() == v1::JobKind::Recall && task.work.volumes().contains(&volume);
-    match cx.records.values::<Task>().filter(is_recall).max_by_key(|task| task.id) {
-        Some(task) if !task.state.has_ended() => {
-            Ok(Plan::new(cx).respond(format!("Job {} is recalling volume {volume}", task.id.job())))
+    match cx.backups().tasks.values().rfind(is_recall) {
+        Some(task) if !task.has_ended() => {
+            Ok(Plan::new(cx).respond(format!("Job {} is recalling volume {volume}", task.id)))
         }
-        _ if cx.records.is_paused() || cx.state.hold(id).is_none() => {
+        _ if cx.state.is_paused() || cx.state.hold(id).is_none() => {
             Err(refusal.cause("the metadata was restored, so its cold copy may be outdated").into())
         }
         Some(task)
-            if task.state != TaskState::Done && cx.now_ms.abs_diff(task.ended_ms) < RECALL_BACKOFF_MS =>
+            if task.state() != v1::JobState::Done
+                && cx.now_ms.abs_diff(task.ended_ms) < RECALL_BACKOFF_MS =>
         {
-            let job = task.id.job();
+            let job = task.id;
             Err(refusal.cause(format!("its last recall, job {job}, has failed or was cancelled")).into())
         }
         _ => {
-            let work = TierWork::Recall { volume, tier: None, abandon: false, skip_damaged: false };
-            Ok(Plan::new(cx).start([Work::Tier(work)]))
+            let work = RecallWork { volume, ..RecallWork::default() };
+            Ok(Plan::new(cx).start([Work::Recall(work)]))
         }
     }
 }

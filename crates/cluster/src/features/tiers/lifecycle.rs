@@ -2,18 +2,22 @@
 
 use super::Leader;
 use crate::core::calls::call::{Call, Reply, Result};
-use crate::core::commands::command::Op;
+use crate::core::commands::op::Op;
 use crate::core::sessions::in_use::Part;
+use crate::features::backups::backup_state;
 use crate::features::backups::context::{BackupContext, check_name};
 use crate::features::backups::plan::Plan;
 use crate::features::snapshots::status::snapshot_views;
 use crate::registry::Context;
+use crate::stored::{SnapshotDelete, VolumeTrash};
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use schedule::calendar::HOUR;
-use schema::backups::{Stored, Work};
+use schema::backups::state::Stored;
+use schema::rows::task_work::Work;
+use schema::rows::{LifecycleStatus, LifecycleWork, Rule};
 use schema::tiers::plan::{Inventory, Step};
-use schema::tiers::{Action, LifecycleStatus, Rule, Tier, TierWork};
+use schema::tiers::{Action, Tier};
 use schema::v1::{self, EventKind};
 
 fn find(cx: &BackupContext, name: &str) -> Result<Stored<Rule>> {
@@ -21,42 +25,38 @@ fn find(cx: &BackupContext, name: &str) -> Result<Stored<Rule>> {
         Failure::new(ErrorCode::NOT_FOUND, format!("No such rule: {name}"))
             .fix("blockctl lifecycle rule list")
     };
-    Ok(cx.records.get(name).ok_or_else(missing)?)
+    Ok(cx.tables.get(name).ok_or_else(missing)?)
 }
 
 fn enabled(cx: &BackupContext) -> Vec<Stored<Rule>> {
-    cx.records
+    cx.tables
         .all::<Rule>()
         .into_iter()
-        .filter(|rule| rule.value.enabled && rule.value.validate().is_ok())
+        .filter(|rule| rule.value.spec.enabled && rule.value.spec.validate().is_ok())
         .collect()
 }
 
 pub fn list_lifecycle_rules(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::LifecycleRules> {
-    Ok(v1::LifecycleRules {
-        rules: cx.records.named::<Rule>().map(|(name, rule)| rule.to_api(name)).collect(),
-    })
+    Ok(v1::LifecycleRules { rules: cx.tables.values::<Rule>().map(|rule| rule.spec.clone()).collect() })
 }
 
 pub fn set_lifecycle_rule<'a>(
     cx: &'a BackupContext,
     request: v1::SetLifecycleRuleRequest,
 ) -> Result<Plan<'a>> {
-    let message = request.rule.unwrap_or_default();
-    let name = &message.name;
+    let spec = request.rule.unwrap_or_default();
+    let name = &spec.name;
     check_name(name)?;
     let refusal = |cause: &str| {
         Failure::new(ErrorCode::INVALID_TIER_OR_RULE, format!("rule {name} is not valid"))
             .cause(cause)
             .fix("blockctl lifecycle rule set --help")
     };
-    let rule = Rule::from_api(&message).ok_or_else(|| refusal("its action or its tier is unknown"))?;
-    // This must precede the encoding, which would drop a condition that is not a number.
-    rule.validate().map_err(refusal)?;
-    rule.check_pattern().map_err(|cause| refusal(&cause))?;
+    spec.validate().map_err(refusal)?;
+    spec.check_pattern().map_err(|cause| refusal(&cause))?;
     let plan =
-        Plan::new(cx).report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", rule.describe()));
-    Ok(plan.put(name, &Rule { changed_ms: cx.now_ms, ..rule }))
+        Plan::new(cx).report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", spec.describe()));
+    Ok(plan.put(name, &Rule { spec: spec.clone(), changed_ms: cx.now_ms }))
 }
 
 pub fn enable_lifecycle_rule<'a>(
@@ -64,7 +64,8 @@ pub fn enable_lifecycle_rule<'a>(
     request: v1::EnableLifecycleRuleRequest,
 ) -> Result<Plan<'a>> {
     let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
-    let rule = Rule { enabled, changed_ms: cx.now_ms, ..find(cx, &name)?.value };
+    let spec = v1::LifecycleRule { enabled, ..find(cx, &name)?.value.spec };
+    let rule = Rule { spec, changed_ms: cx.now_ms };
     let verb = if enabled { "Enabled" } else { "Disabled" };
     Ok(Plan::new(cx).put(&name, &rule).report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
 }
@@ -80,7 +81,7 @@ pub fn delete_lifecycle_rule<'a>(cx: &'a BackupContext, request: v1::NameRequest
 fn obstacle(cx: &BackupContext, step: &Step) -> Option<String> {
     match step.action {
         _ if step.obstacle.is_some() => step.obstacle.clone(),
-        _ if cx.records.is_paused() => Some("the metadata was restored; see blockctl recovery review".into()),
+        _ if cx.state.is_paused() => Some("the metadata was restored; see blockctl recovery review".into()),
         _ if !cx.core.clock_is_trusted(cx.state) => {
             Some("the nodes have not confirmed the leader's clock".into())
         }
@@ -113,7 +114,7 @@ pub fn plan_lifecycle(cx: &BackupContext, request: v1::PlanLifecycleRequest) -> 
 }
 
 pub fn run_lifecycle<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Plan<'a>> {
-    Ok(Plan::new(cx).start([Work::Tier(TierWork::Lifecycle)]))
+    Ok(Plan::new(cx).start([Work::Lifecycle(LifecycleWork {})]))
 }
 
 /// Deletes an object if the rule asks for that now. The daemon's plan may be old, and the name may have been reused.
@@ -123,15 +124,11 @@ pub fn delete_by_rule(
     call: &Call,
     request: v1::DeleteByRuleRequest,
 ) -> Result<Reply<v1::Accepted>> {
-    let cx = &BackupContext::checked(cx.core, cx.state, call)?;
+    let cx = &BackupContext::new(cx.core, cx.state, Some(call));
     let v1::DeleteByRuleRequest { rule, object, .. } = request;
     let volume =
         crate::core::calls::lookup::find_volume(cx.state, object.split('@').next().unwrap_or_default())?;
-    let inventory = Inventory {
-        records: cx.records.clone(),
-        volumes: vec![cx.volume(volume)],
-        timeline: cx.state.timeline(),
-    };
+    let inventory = Inventory { records: backup_state(cx.state), volumes: vec![cx.volume(volume)] };
     let steps = inventory.evaluate(&[find(cx, &rule)?], &snapshot_views(cx.state, Some(volume)), cx.now_ms);
     let is_enabled = enabled(cx).iter().any(|other| other.name == rule);
     let is_due = |step: &Step| {
@@ -139,10 +136,10 @@ pub fn delete_by_rule(
     };
     let changed = || schema::refusal::AdminRefusal::Changed { name: object.clone() };
     let op = match steps.into_iter().find(is_due).ok_or_else(changed)?.snapshot {
-        None => Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false },
+        None => Op::from(VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false }),
         Some(name) => {
             let ((branch, generation), _) = cx.state.snapshot_named(volume, &name).ok_or_else(changed)?;
-            Op::SnapshotDelete { branch, generation, name }
+            Op::from(SnapshotDelete { branch, generation, name })
         }
     };
     // As a plan, the deletion waits for a change of the rule that is in flight, and is then decided again.
@@ -154,15 +151,15 @@ pub fn due<'a>(cx: &'a BackupContext) -> Option<Plan<'a>> {
     let mut rules = enabled(cx);
     // A changed rule waits for an hour, in which its author can try it with a dry run.
     let changed_ms = rules.iter().map(|rule| rule.value.changed_ms).max()?;
-    let run_ms = cx.records.value::<LifecycleStatus>("").unwrap_or_default().run_ms;
+    let run_ms = cx.tables.value::<LifecycleStatus>("").unwrap_or_default().run_ms;
     if [changed_ms, run_ms].iter().any(|time| cx.now_ms.abs_diff(*time) < HOUR) {
         return None;
     }
     // The sizes are not known here, so each rule is tried alone and without them. The run asks for the exact steps.
-    rules.iter_mut().for_each(|rule| rule.value.min_bytes = None);
+    rules.iter_mut().for_each(|rule| rule.value.spec.min_bytes = None);
     let inventory = cx.inventory();
     let snapshots = snapshot_views(cx.state, None);
     let mut steps = rules.chunks(1).flat_map(|rule| inventory.evaluate(rule, &snapshots, cx.now_ms));
-    let work = steps.any(|step| obstacle(cx, &step).is_none()).then_some(Work::Tier(TierWork::Lifecycle));
+    let work = steps.any(|step| obstacle(cx, &step).is_none()).then_some(Work::Lifecycle(LifecycleWork {}));
     Some(Plan::new(cx).put("", &LifecycleStatus { run_ms: cx.now_ms }).start_unless_pending(work))
 }

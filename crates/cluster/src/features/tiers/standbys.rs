@@ -5,16 +5,20 @@ use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::lookup::find_volume;
 use crate::core::sessions::in_use::Part;
 use crate::features::backups::context::{BackupContext, invalid};
-use crate::features::backups::plan::{Plan, find_receipt};
+use crate::features::backups::plan::Plan;
 use crate::registry::Context;
 use errors::{ErrorCode, Failure};
-use schema::backups::{Record, Records, RepositoryConfig, Stored, Task, Work, matches_pattern};
-use schema::tiers::{Standby, StandbySource, TierWork, is_pattern};
+use proto::protobuf::Sorted;
+use schema::backups::matches_pattern;
+use schema::backups::state::{BackupTables, Stored, Task};
+use schema::rows::task_work::Work;
+use schema::rows::{PromoteWork, RemoveStandbysWork, RepositoryConfig, Standby, StandbySource, SyncWork};
+use schema::tiers::is_pattern;
 use schema::v1::{self, EventKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn list_standbys(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Standbys> {
-    let standbys = cx.records.named::<Standby>().map(|(volume, standby)| {
+    let standbys = cx.tables.named::<Standby>().map(|(volume, standby)| {
         let point = standby.point.as_ref();
         v1::Standby {
             volume: volume.into(),
@@ -29,7 +33,7 @@ pub fn list_standbys(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Stand
             failure: standby.failure.as_ref().map(|failure| failure.message.clone()),
         }
     });
-    let sources = cx.records.named::<StandbySource>().map(|(repository, source)| v1::StandbySource {
+    let sources = cx.tables.named::<StandbySource>().map(|(repository, source)| v1::StandbySource {
         repository: repository.into(),
         patterns: source.patterns.iter().cloned().collect(),
         excluded: source.excluded.iter().cloned().collect(),
@@ -59,15 +63,12 @@ pub fn add_standbys(
     call: &Call,
     request: v1::AddStandbysRequest,
 ) -> Result<Reply<v1::Accepted>> {
-    if let Some(accepted) = find_receipt(cx.state, call) {
-        return Ok(Reply::Now(accepted));
-    }
     let replaced = Vec::from_iter(request.replace.iter().filter_map(|name| find_volume(cx.state, name).ok()));
     if let Some(until) = cx.core.wait_for_clients(cx.state, call, &replaced, Part::Contents) {
         return Ok(Reply::Wait(until));
     }
-    let cx = &BackupContext::checked(cx.core, cx.state, call)?;
-    plan_standbys(cx, request)?.into_reply(call)
+    let cx = &BackupContext::new(cx.core, cx.state, Some(call));
+    plan_standbys(cx, request)?.into_reply()
 }
 
 fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> Result<Plan<'a>> {
@@ -79,21 +80,21 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
     let repository = cx.repository(request.repository.as_deref())?;
     let (patterns, mut names): (BTreeSet<_>, BTreeSet<_>) =
         request.names.iter().cloned().partition(|name| is_pattern(name));
-    let added = StandbySource { patterns, ..StandbySource::default() };
+    let added = StandbySource { patterns: Sorted(patterns), ..StandbySource::default() };
     // A volume that was renamed also has a catalog under its old name.
     let mut newest = Vec::from_iter(cx.catalogs(&repository).filter_map(|catalog| catalog.backups.last()));
     newest.sort_by_key(|backup| (&backup.lineage, std::cmp::Reverse(backup.sequence)));
     newest.dedup_by(|a, b| a.lineage == b.lineage);
     names.extend(newest.iter().map(|backup| backup.volume.clone()).filter(|name| added.selects(name)));
 
-    let mut source: StandbySource = cx.records.value(&repository).unwrap_or_default();
+    let mut source: StandbySource = cx.tables.value(&repository).unwrap_or_default();
     source.excluded.retain(|name| !request.names.iter().any(|pattern| matches_pattern(pattern, name)));
     source.interval_ms = request.interval_ms.unwrap_or(source.interval_ms);
     source.max_lag_ms =
         request.max_lag_ms.filter(|_| !added.patterns.is_empty()).unwrap_or(source.max_lag_ms);
     source.patterns.extend(added.patterns);
 
-    let mut plan = Plan::new(cx).depend_on(RepositoryConfig::key(&repository)).put(&repository, &source);
+    let mut plan = Plan::new(cx).depend_on::<RepositoryConfig>(&repository).put(&repository, &source);
     for name in &names {
         let refuse = |cause: &str, fix: &str| {
             Err(Failure::new(ErrorCode::CANNOT_BE_STANDBY, format!("volume {name} cannot be a standby"))
@@ -101,7 +102,7 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
                 .fix(fix)
                 .into())
         };
-        let standby = match (cx.records.value::<Standby>(name), find_volume(cx.state, name).ok()) {
+        let standby = match (cx.tables.value::<Standby>(name), find_volume(cx.state, name).ok()) {
             (Some(old), _) if old.repository == repository => old,
             (Some(old), _) => {
                 return refuse(
@@ -134,14 +135,14 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
         true => plan.respond("No backup matches yet. The standbys will appear by themselves".into()),
         false => plan
             .respond(String::new())
-            .start([Work::Tier(TierWork::Sync { repository, volumes: Vec::from_iter(names) })]),
+            .start([Work::Sync(SyncWork { repository, volumes: Vec::from_iter(names) })]),
     })
 }
 
 /// Returns the standbys that match `names`. Each name must match one.
-fn select(records: &Records, names: &[String]) -> Result<Vec<Stored<Standby>>> {
+fn select(tables: &BackupTables, names: &[String]) -> Result<Vec<Stored<Standby>>> {
     check_names(names)?;
-    let mut standbys = records.all::<Standby>();
+    let mut standbys = tables.all::<Standby>();
     if let Some(name) =
         names.iter().find(|name| !standbys.iter().any(|standby| matches_pattern(name, &standby.name)))
     {
@@ -162,27 +163,27 @@ fn by_repository(standbys: &[Stored<Standby>]) -> BTreeMap<String, Vec<String>> 
 }
 
 pub fn sync_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Plan<'a>> {
-    let selected = select(cx.records, &request.names)?;
-    let mut standbys = cx.records.all::<Standby>();
+    let selected = select(cx.tables, &request.names)?;
+    let mut standbys = cx.tables.all::<Standby>();
     let group =
         |standby: &Stored<Standby>| standby.value.point.as_ref().and_then(|point| point.group.clone());
     let groups = BTreeSet::from_iter(selected.iter().filter_map(group));
     standbys.retain(|standby| {
         selected.contains(standby) || group(standby).is_some_and(|group| groups.contains(&group))
     });
-    let sync = |(repository, volumes)| Work::Tier(TierWork::Sync { repository, volumes });
+    let sync = |(repository, volumes)| Work::Sync(SyncWork { repository, volumes });
     Ok(Plan::new(cx).start(by_repository(&standbys).into_iter().map(sync)))
 }
 
 /// Cancels the updates of these standbys, which may be waiting for a repository that is unreachable.
 fn cancel_updates<'a>(cx: &'a BackupContext, standbys: &[Stored<Standby>]) -> Plan<'a> {
     let is_update = |task: &&Task| match &task.work {
-        Work::Tier(TierWork::Sync { volumes, .. } | TierWork::Promote { volumes, offline: false, .. }) => {
+        Work::Sync(SyncWork { volumes, .. }) | Work::Promote(PromoteWork { volumes, offline: false, .. }) => {
             standbys.iter().any(|standby| volumes.contains(&standby.name))
         }
         _ => false,
     };
-    cx.records.pending_tasks().filter(is_update).fold(Plan::new(cx), Plan::cancel)
+    cx.backups().pending_tasks().filter(is_update).fold(Plan::new(cx), Plan::cancel)
 }
 
 pub fn promote_standbys<'a>(cx: &'a BackupContext, request: v1::PromoteStandbysRequest) -> Result<Plan<'a>> {
@@ -190,16 +191,15 @@ pub fn promote_standbys<'a>(cx: &'a BackupContext, request: v1::PromoteStandbysR
     if offline && latest {
         return Err(invalid("an offline promotion cannot fetch the latest backups", "choose one of the two"));
     }
-    let standbys = select(cx.records, &names)?;
-    let promote =
-        |(repository, volumes)| Work::Tier(TierWork::Promote { repository, volumes, offline, latest });
+    let standbys = select(cx.tables, &names)?;
+    let promote = |(repository, volumes)| Work::Promote(PromoteWork { repository, volumes, offline, latest });
     let plan = if offline { cancel_updates(cx, &standbys) } else { Plan::new(cx) };
     Ok(plan.start(by_repository(&standbys).into_iter().map(promote)))
 }
 
 pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Plan<'a>> {
     check_names(&request.names)?;
-    let mut sources = cx.records.all::<StandbySource>();
+    let mut sources = cx.tables.all::<StandbySource>();
     let mut removed = Vec::new();
     let mut standbys = Vec::new();
     for StandbySource { patterns, excluded, .. } in sources.iter_mut().map(|source| &mut source.value) {
@@ -207,7 +207,7 @@ pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) 
         excluded.retain(|name| patterns.iter().any(|pattern| matches_pattern(pattern, name)));
     }
     for name in &request.names {
-        match select(cx.records, std::slice::from_ref(name)) {
+        match select(cx.tables, std::slice::from_ref(name)) {
             Err(_) if removed.contains(name) => {}
             selected => standbys.extend(selected?),
         }
@@ -219,5 +219,5 @@ pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) 
     let lines = Vec::from_iter(removed.iter().map(|pattern| format!("Removed pattern {pattern}")));
     Ok(plan
         .respond(lines.join("\n"))
-        .start((!volumes.is_empty()).then_some(Work::Tier(TierWork::RemoveStandbys { volumes }))))
+        .start((!volumes.is_empty()).then_some(Work::RemoveStandbys(RemoveStandbysWork { volumes }))))
 }

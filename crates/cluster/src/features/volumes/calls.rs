@@ -4,24 +4,21 @@ use super::Leader;
 use super::settings::{Update, chunk_shift, class_of_new, config_of_new};
 use super::status::{condition_holds, note_suspect_drives, volume_lines, volume_view};
 use crate::core::branches::chunks::Chunks;
-use crate::core::branches::rows::Class;
 use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::{find_node, find_volume};
 use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::{Op, Plan};
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size, check_volume_name};
+use crate::core::placement::plan::Plan;
 use crate::core::placement::pools::PoolRefusal;
 use crate::core::sessions::in_use::Part;
-use crate::features::projects::Contents;
 use crate::features::{projects, rewind};
 use crate::registry::{Context, Registry, View};
+use crate::stored::{Class, Flatten, Migrate, VolumeRename, VolumeResize, VolumeShrink};
 use errors::{ErrorCode, Failure};
 use proto::control::WatchUpdate;
 use proto::{Geometry, NodeId};
-use schema::placement::FailureDomain;
-use schema::refusal::AdminRefusal;
 use schema::roles::privileges::{CHANGE_PROJECT, ERASE, FORCE, SHRINK};
 use schema::{rpc, v1};
 
@@ -55,22 +52,21 @@ fn create(
     projects::check_new_name(state, &name)?;
     check_size(size)?;
     check_chunk_shift(requested_shift)?;
-    check_copies(class.copies, class.min_in_sync)?;
+    check_copies(class.copies(), class.min_in_sync())?;
 
     let resolved = projects::resolve_new(state, &name, &config, Some(class), None)?;
     let chunk_shift = resolved.chunk_shift(&config).unwrap_or(requested_shift);
+    let geometry = Geometry { size, chunk_shift };
     // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
     // duplicate requests.
     let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
         Plan::default()
     } else {
-        let chunks = Geometry { size, chunk_shift }.chunks();
         let prefer = (near != 0).then_some(NodeId(near));
-        let destination = state.new_destination(&name, &resolved);
-        cx.core.plan(state, resolved.class, chunks, chunk_shift, prefer, &destination)?
+        let destination = state.new_destination(&name, &resolved.placement, &resolved.entry.local);
+        cx.core.plan(state, resolved.class, geometry.chunks(), chunk_shift, prefer, &destination)?
     };
-    let contents = Contents::Empty { chunk_shift };
-    Ok(Reply::Propose(projects::creation(state, name, size, contents, plan, resolved)))
+    Ok(Reply::propose(resolved.into_command(name, geometry, plan)))
 }
 
 fn list(view: &View, call: &Call, _: v1::ListVolumesRequest) -> Result<v1::Volumes> {
@@ -125,7 +121,7 @@ fn resize(
         if let Some(until) = cx.core.wait_for_guests(state, call, &[volume], Part::Contents) {
             return Ok(Reply::Wait(until));
         }
-        return Ok(Reply::Propose(Op::VolumeShrink { volume, branch, from, to, discard: request.discard }));
+        return Ok(Reply::propose(VolumeShrink { volume, branch, from, to, discard: request.discard }));
     }
     // Chunks that remain from before a shrink are reused.
     let existing = state.chunks(branch).map_or(0, Chunks::count);
@@ -137,7 +133,7 @@ fn resize(
             cx.core.plan(state, class, added, geometry.chunk_shift, None, &state.destination(volume))?
         }
     };
-    Ok(Reply::Propose(Op::VolumeResize { volume, from, to, plan }))
+    Ok(Reply::propose(VolumeResize { volume, from, to, plan }))
 }
 
 fn resized(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::VolumeResized>> {
@@ -164,7 +160,7 @@ fn rename(
     if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Contents) {
         return Ok(Reply::Wait(until));
     }
-    Ok(Reply::Propose(Op::VolumeRename { volume, from, to }))
+    Ok(Reply::propose(VolumeRename { volume, from, to }))
 }
 
 fn set(
@@ -179,7 +175,7 @@ fn set(
     if let Some(copies) = update.copies() {
         cx.core.reserve_for_copies(cx.state, call.token, volume, copies)?;
     }
-    Ok(Reply::Propose(update.into_command(volume)))
+    Ok(Reply::propose(update.into_command(volume)))
 }
 
 fn relocate(
@@ -193,8 +189,7 @@ fn relocate(
     }
     let domain = match v1::FailureDomain::try_from(request.failure_domain) {
         Ok(v1::FailureDomain::Unspecified) => None,
-        Ok(v1::FailureDomain::Node) => Some(FailureDomain::Node),
-        Ok(v1::FailureDomain::Zone) => Some(FailureDomain::Zone),
+        Ok(domain) => Some(domain),
         Err(_) => return Err(PoolRefusal::BadDomain { word: "unknown".into() }.into()),
     };
     // An empty set allows all zones, whereas `None` keeps the volume's zones.
@@ -202,7 +197,7 @@ fn relocate(
     let zones = sets_zones.then(|| request.zones.into_iter().collect());
     let volume = find_volume(cx.state, &request.name)?;
     let used = call.inputs.used.get(&volume).copied();
-    cx.core.plan_move(cx.state, volume, non_empty(request.pool), domain, zones, used).map(Reply::Propose)
+    cx.core.plan_move(cx.state, volume, non_empty(request.pool), domain, zones, used).map(Reply::propose)
 }
 
 fn flatten(
@@ -212,7 +207,7 @@ fn flatten(
     request: v1::FlattenVolumeRequest,
 ) -> Result<Reply<v1::Job>> {
     let volume = find_volume(cx.state, &request.name)?;
-    Ok(Reply::Propose(Op::Flatten { volume, branch: cx.state.volumes()[&volume].branch }))
+    Ok(Reply::propose(Flatten { volume, branch: cx.state.volumes()[&volume].branch }))
 }
 
 fn migrate(
@@ -226,12 +221,11 @@ fn migrate(
         call.require(FORCE)?;
     }
     let to = non_empty(request.to).map(|node| find_node(cx.state, &node)).transpose()?;
-    Ok(Reply::Propose(Op::Migrate { volume: find_volume(cx.state, &request.name)?, to, force }))
+    Ok(Reply::propose(Migrate { volume: find_volume(cx.state, &request.name)?, to, force }))
 }
 
 fn migration_permitted(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::ConditionResponse>> {
-    let AdminResponse::ConditionMet(reached) = *output else { return Err(AdminRefusal::OutcomeUnknown) };
-    Ok(Some(v1::ConditionResponse { reached }))
+    output.get().map(Some)
 }
 
 /// Tells the guest's node to make its clients reconnect. The response is true if that was sent or there is no

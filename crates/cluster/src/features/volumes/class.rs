@@ -1,4 +1,5 @@
-//! `volume set`: changes the number of copies of a volume, and the minimum for writes, while it is in use.
+//! `volume set`: changes the number of copies of a volume, and the minimum for writes, while it is in use. The
+//! same command edits its properties and labels, which `features/projects` stores.
 //!
 //! The command only records the new class. The planner then adds replicas or marks surplus ones as leaving,
 //! and the session resyncs or removes them.
@@ -12,60 +13,103 @@
 //! - Lowering the copies never leaves a clone's inherited data with fewer copies than the clone has.
 //! - `min_in_force` never exceeds the class's `min_in_sync`, and rises only while every chunk meets it.
 
-use crate::core::branches::rows::{Class, ClassChange, Phase};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_copies;
+use crate::features::projects;
+use crate::registry::View;
 use crate::state::MetaState;
+use crate::stored::{ClassChange, CopiesRaise, Phase, VolumeSet};
+use proto::compat::FeatureLevel;
 use proto::{BranchId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
 
-pub(crate) fn apply_volume_set(
+impl Apply for VolumeSet {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let (entry, change) = projects::edited_settings(state, at, self)?;
+        // This is the last step that can fail.
+        if change != ClassChange::default() {
+            change_class(state, at, self.volume, change)?;
+        }
+        projects::catalog_edited(state, at, self, entry);
+        Ok(AdminResponse::Done)
+    }
+
+    fn level(&self) -> FeatureLevel {
+        projects::level_of(self.edits.iter().map(|edit| edit.property))
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        projects::check_window_after(view.state, self)
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+}
+
+fn change_class(
     state: &mut MetaState,
     at: u64,
     id: VolumeId,
     change: ClassChange,
-) -> Decision {
+) -> Result<(), AdminRefusal> {
     let volume = state.live_volume(id)?;
     let name = volume.name.clone();
     let row = &state.branches[&volume.branch];
     let old = row.class;
     let class = row.class.with(change);
-    check_copies(class.copies, class.min_in_sync)?;
+    let copies = class.copies();
+    let min_in_sync = class.min_in_sync();
+    check_copies(copies, min_in_sync)?;
     let mut branches: Vec<BranchId> = state.branches_of(id).collect();
     branches.iter().try_for_each(|branch| state.check_not_frozen(*branch))?;
     branches.retain(|branch| state.branches[branch].class != class);
     if branches.is_empty() {
-        return Ok(AdminResponse::Done);
+        return Ok(());
     }
     // A pending placement was planned for the old number of copies.
-    if row.phase != Phase::Ready {
+    if row.phase() != Phase::Ready {
         return Err(AdminRefusal::NotReady { name });
     }
-    if class.copies > old.copies {
-        state.check_placement(&state.placement(id), class.copies)?;
-    } else if class.copies < old.copies {
-        check_clones_allow(state, id, &name, class.copies)?;
+    if copies > old.copies() {
+        state.check_placement(&state.placement(id), copies)?;
+    } else if copies < old.copies() {
+        check_clones_allow(state, id, &name, copies)?;
     }
     for branch in branches {
         state.set_class(branch, class);
         state.update_branch_health(at, branch);
     }
-    let Class { copies, min_in_sync, .. } = class;
     state.log_event(at, EventKind::VolumeClassChanged { name, copies, min_in_sync });
-    Ok(AdminResponse::Done)
+    Ok(())
 }
 
-pub(crate) fn apply_copies_raise(state: &mut MetaState, at: u64, branch: BranchId) -> bool {
-    let Some(copies) = state.raised_copies(branch) else { return false };
-    let class = state.branches[&branch].class.adjusted_to(copies);
-    state.set_class(branch, class);
-    state.update_branch_health(at, branch);
-    let name = state.branch_name(branch);
-    let min_in_sync = class.min_in_sync;
-    state.log_event(at, EventKind::VolumeClassChanged { name, copies, min_in_sync });
-    true
+impl Apply for CopiesRaise {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let branch = self.branch;
+        let Some(copies) = state.raised_copies(branch) else { return false };
+        let class = state.branches[&branch].class.adjusted_to(copies);
+        state.set_class(branch, class);
+        state.update_branch_health(at, branch);
+        let name = state.branch_name(branch);
+        let min_in_sync = class.min_in_sync();
+        state.log_event(at, EventKind::VolumeClassChanged { name, copies, min_in_sync });
+        true
+    }
 }
 
 /// Checks that no other volume with more than `copies` copies reads from this one.
@@ -76,7 +120,7 @@ fn check_clones_allow(
     copies: u8,
 ) -> Result<(), AdminRefusal> {
     let depends = |b| state.levels_below(b).iter().any(|l| state.branches[&l.branch].volume == volume);
-    let clones = state.branches.iter().filter(|(_, row)| row.volume != volume && row.class.copies > copies);
+    let clones = state.branches.iter().filter(|(_, row)| row.volume != volume && row.class.copies() > copies);
     let clones: Vec<String> =
         clones.filter(|(b, _)| depends(**b)).map(|(b, _)| state.branch_name(*b)).collect();
     if clones.is_empty() {
@@ -87,5 +131,5 @@ fn check_clones_allow(
 
 /// Returns the lowest number of copies among the branches that this one reads from, if there are any.
 pub fn inherited_copies(state: &MetaState, branch: BranchId) -> Option<u8> {
-    state.levels_below(branch).iter().map(|level| state.branches[&level.branch].class.copies).min()
+    state.levels_below(branch).iter().map(|level| state.branches[&level.branch].class.copies()).min()
 }

@@ -1,63 +1,81 @@
 //! The flatten job, which makes a clone independent of its parent.
 
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
-use crate::core::jobs::rows::{JobKind, JobState};
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
+use crate::stored::branch_job::BranchWork;
+use crate::stored::{Consolidation, DetachParent, Flatten, JobStarted};
 use proto::control::MetaResponse;
-use proto::{BranchId, Epoch, JobId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
+use schema::v1::JobState;
 
 /// Starts flattening a clone, in place of any consolidation. If that job is already running, its ID is
 /// returned.
-pub(crate) fn apply_flatten(state: &mut MetaState, at: u64, volume: VolumeId, branch: BranchId) -> Decision {
-    let row = state.live_volume(volume)?;
-    let name = row.name.clone();
-    if row.branch != branch {
-        return Err(AdminRefusal::Changed { name });
+impl Apply for Flatten {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
     }
-    state.check_not_frozen(branch)?;
-    if state.is_consolidating(branch) {
-        state.end_job(at, branch, JobState::Aborted);
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let Flatten { volume, branch } = *self;
+        let row = state.live_volume(volume)?;
+        let name = row.name.clone();
+        if row.branch != branch {
+            return Err(AdminRefusal::Changed { name });
+        }
+        state.check_not_frozen(branch)?;
+        if state.is_consolidating(branch) {
+            state.end_job(at, branch, JobState::Aborted);
+        }
+        let work = BranchWork::Flatten(());
+        if let Some(job) = state.running_job(branch) {
+            if state.branch_work(branch) != Some(work) {
+                return Err(state.job_in_progress(job));
+            }
+            return Ok(AdminResponse::of(&JobStarted { job }));
+        }
+        let row = &state.branches[&branch];
+        if row.parent_link().is_none() {
+            return Err(AdminRefusal::NotAClone { name });
+        }
+        let job = state.start_job(at, branch, name, work);
+        Ok(AdminResponse::of(&JobStarted { job }))
     }
-    if let Some(job) = state.index.jobs.get(&branch) {
-        let same = state.jobs[job].kind == JobKind::Flatten;
-        return if same {
-            Ok(AdminResponse::JobStarted { job: *job })
-        } else {
-            Err(state.job_in_progress(*job))
-        };
+
+    fn request_text(&self, state: &MetaState) -> Option<String> {
+        Some(format!("flattening of volume {}", state.branch_name(self.branch)))
     }
-    let row = &state.branches[&branch];
-    if row.parent_link().is_none() {
-        return Err(AdminRefusal::NotAClone { name });
-    }
-    let job = state.start_job(at, branch, name, JobKind::Flatten);
-    Ok(AdminResponse::JobStarted { job })
 }
 
 /// Completes a flatten or consolidation, after the session has verified that the parent is not needed.
 /// The response is the branch's current views, whether or not the report was accepted.
-pub(crate) fn apply_detach_parent(
-    state: &mut MetaState,
-    at: u64,
-    branch: BranchId,
-    epoch: Epoch,
-    job: JobId,
-) -> MetaResponse {
-    let Some(row) = state.branches.get(&branch) else { return state.current_views(branch) };
-    let current = row.epoch == epoch && row.session.is_some();
-    let wanted = state.index.jobs.get(&branch) == Some(&job);
-    if current && wanted && row.parent_linked && !state.has_obsolete_consolidation(branch) {
-        let name = state.branch_name(branch);
-        let (onto, event) = match state.jobs[&job].kind {
-            JobKind::Consolidate { onto } => (onto, EventKind::Consolidated { name }),
-            _ => (None, EventKind::Flattened { name }),
-        };
-        state.relink(branch, onto);
-        state.end_job(at, branch, JobState::Done);
-        state.log_event(at, event);
+impl Apply for DetachParent {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    state.current_views(branch)
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        let DetachParent { branch, epoch, job } = *self;
+        let Some(row) = state.branches.get(&branch) else { return state.current_views(branch) };
+        let current = row.epoch == epoch && row.session.is_some();
+        let wanted = state.running_job(branch) == Some(job);
+        if current && wanted && row.parent_linked && !state.has_obsolete_consolidation(branch) {
+            let name = state.branch_name(branch);
+            let (onto, event) = match state.branch_work(branch) {
+                Some(BranchWork::Consolidate(Consolidation { onto })) => {
+                    (onto, EventKind::Consolidated { name })
+                }
+                _ => (None, EventKind::Flattened { name }),
+            };
+            state.relink(branch, onto);
+            state.end_job(at, branch, JobState::Done);
+            state.log_event(at, event);
+        }
+        state.current_views(branch)
+    }
 }

@@ -4,6 +4,7 @@ mod calls;
 mod class;
 mod clone;
 mod commands;
+mod create;
 mod eviction;
 mod flatten;
 mod settings;
@@ -15,25 +16,15 @@ mod tests;
 mod trash;
 
 pub use class::inherited_copies;
-pub(crate) use class::{apply_copies_raise, apply_volume_set};
 pub use clone::commands::check_rollback;
-pub(crate) use clone::commands::{
-    apply_clone_create, apply_fork_point, apply_fork_point_drop, apply_rollback, check_rollback_plan,
-    check_safety,
-};
+pub(crate) use clone::commands::{apply_rollback, check_rollback_plan, check_safety};
 pub use commands::check_delete;
-pub(crate) use commands::{
-    apply_loss_accept, apply_volume_create, apply_volume_delete, apply_volume_rename, apply_volume_resize,
-};
-pub(crate) use flatten::{apply_detach_parent, apply_flatten};
-pub(crate) use shrink::{apply_shrunk, apply_volume_shrink};
-pub(crate) use trash::commands::{
-    apply_trash_evict, apply_volume_purge, apply_volume_restore, apply_volume_trash, move_to_trash,
-};
+pub(crate) use trash::commands::move_to_trash;
 pub use trash::commands::{evictable_trash, gives_way, trash_views};
 
 use crate::core::leader::Notice;
 use crate::registry::{Context, Feature, Phase, Registry, View};
+use crate::stored;
 use clone::CloneTracker;
 use eviction::Shortages;
 use proto::Time;
@@ -41,6 +32,11 @@ use proto::control::MetaResponse;
 use schema::v1;
 use space::SpaceMeasurements;
 use trash::TrashTimer;
+
+schema::tables! {
+    /// This feature has no tables of its own.
+    pub(crate) struct Tables in "volumes" {}
+}
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
@@ -53,6 +49,24 @@ pub(crate) struct Leader {
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
+        registry.command::<stored::VolumeCreate>();
+        registry.command::<stored::VolumeSet>();
+        registry.command::<stored::VolumeRename>();
+        registry.command::<stored::VolumeResize>();
+        registry.command::<stored::VolumeShrink>();
+        registry.command::<stored::Shrunk>();
+        registry.command::<stored::CopiesRaise>();
+        registry.command::<stored::LossAccept>();
+        registry.command::<stored::VolumeDelete>();
+        registry.command::<stored::ForkPoint>();
+        registry.command::<stored::ForkPointDrop>();
+        registry.command::<stored::Rollback>();
+        registry.command::<stored::Flatten>();
+        registry.command::<stored::DetachParent>();
+        registry.command::<stored::VolumeTrash>();
+        registry.command::<stored::VolumeRestore>();
+        registry.command::<stored::VolumePurge>();
+        registry.command::<stored::TrashEvict>();
         calls::register(registry);
         clone::calls::register(registry);
         trash::calls::register(registry);

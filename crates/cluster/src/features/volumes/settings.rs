@@ -1,16 +1,16 @@
 //! Reads the settings of a volume from a request, and checks that the caller may choose them.
 
-use crate::core::branches::rows::{Class, ClassChange};
 use crate::core::calls::call::{Call, Result};
-use crate::core::commands::command::Op;
-use crate::features::projects::{CatalogOp, Config, Owner, Property, Value};
+use crate::features::projects::{Config, Property, Value};
 use crate::features::{projects, rewind};
 use crate::state::MetaState;
+use crate::stored::{Class, ClassChange, VolumeSet};
 use proto::VolumeId;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX};
 use proto::names::project_of;
 use schema::refusal::AdminRefusal;
 use schema::roles::privileges::{ERASE, SET_LIMITS};
+use schema::rows::Owner;
 use schema::v1;
 
 /// Converts a chunk size in bytes to its base-2 logarithm. Zero selects the default.
@@ -40,7 +40,7 @@ pub(super) fn class_of_new(request: &v1::CreateVolumeRequest) -> Result<Class> {
         copies => Class::of_copies(copies),
     };
     if request.min_in_sync != 0 {
-        class.min_in_sync = narrow_minimum(request.min_in_sync, class.copies)?;
+        class.min_in_sync = narrow_minimum(request.min_in_sync, class.copies())?.into();
     }
     class.write_through = request.write_through();
     class.wait_when_degraded = !request.fail_when_degraded();
@@ -91,15 +91,15 @@ pub(super) struct Update {
 }
 
 impl Update {
-    /// Only narrows the numbers. The command checks their ranges.
+    /// Refuses only numbers that do not fit into a byte. The command checks their ranges.
     pub fn parse(call: &Call, request: &v1::SetVolumeRequest) -> Result<Update> {
-        let change = ClassChange {
-            copies: request.copies.map(narrow_copies).transpose()?,
-            min_in_sync: request
-                .min_in_sync
-                .map(|minimum| narrow_minimum(minimum, COPIES_MAX))
-                .transpose()?,
-        };
+        if let Some(copies) = request.copies {
+            narrow_copies(copies)?;
+        }
+        if let Some(minimum) = request.min_in_sync {
+            narrow_minimum(minimum, COPIES_MAX)?;
+        }
+        let change = ClassChange { copies: request.copies, min_in_sync: request.min_in_sync };
         Ok(Update { change, config: parse_config(call, request.config.as_ref())? })
     }
 
@@ -132,12 +132,13 @@ impl Update {
         self.number(Property::Copies).or(self.change.copies.map(u64::from))
     }
 
-    pub fn into_command(self, volume: VolumeId) -> Op {
-        let Update { change, config } = self;
-        if config == Config::default() {
-            Op::VolumeSet { volume, change }
-        } else {
-            Op::Catalog(CatalogOp::Configure { volume, change, config })
+    pub fn into_command(self, volume: VolumeId) -> VolumeSet {
+        VolumeSet {
+            volume,
+            change: self.change,
+            edits: projects::property_edits(&self.config.properties),
+            labels: self.config.labels,
+            remove_labels: self.config.remove_labels.into_iter().collect(),
         }
     }
 

@@ -15,93 +15,96 @@
 //!
 //! See `docs/internals/consistency.md#resizing`.
 
-use crate::core::branches::rows::Phase;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_size;
-use crate::core::jobs::rows::{JobKind, JobState};
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::branch_job::BranchWork;
+use crate::stored::{JobStarted, Phase, Shrink, Shrunk, VolumeShrink};
+use proto::BranchId;
 use proto::control::{MetaRefusal, MetaResponse};
-use proto::{BranchId, Epoch, JobId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
+use schema::v1::JobState;
 
 /// Starts shrinking a volume. If the same job is already running, its ID is returned.
-pub(crate) fn apply_volume_shrink(
-    state: &mut MetaState,
-    at: u64,
-    volume: VolumeId,
-    branch: BranchId,
-    (from, to): (u64, u64),
-    discard: bool,
-) -> Decision {
-    check_size(to)?;
-    let found = state.live_volume(volume)?;
-    let name = found.name.clone();
-    let row = &state.branches[&found.branch];
-    if found.branch != branch || row.geometry.size != from || to >= from {
-        return Err(AdminRefusal::Changed { name });
+impl Apply for VolumeShrink {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Never(self.volume)
     }
-    if row.phase != Phase::Ready {
-        return Err(AdminRefusal::NotReady { name });
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let VolumeShrink { volume, branch, from, to, discard } = *self;
+        check_size(to)?;
+        let found = state.live_volume(volume)?;
+        let name = found.name.clone();
+        let row = &state.branches[&found.branch];
+        if found.branch != branch || row.geometry.size != from || to >= from {
+            return Err(AdminRefusal::Changed { name });
+        }
+        if row.phase() != Phase::Ready {
+            return Err(AdminRefusal::NotReady { name });
+        }
+        state.check_not_frozen(branch)?;
+        let work = BranchWork::Shrink(Shrink { from, to, discard });
+        if let Some(job) = state.running_job(branch) {
+            if state.branch_work(branch) != Some(work) {
+                return Err(state.job_in_progress(job));
+            }
+            return Ok(AdminResponse::of(&JobStarted { job }));
+        }
+        state.check_replaceable(branch)?;
+        if let Some(link) = row.parent_link() {
+            let parent = state.point_name(link.branch, link.generation);
+            return Err(AdminRefusal::ShrinkClone { name, parent });
+        }
+        if row.sealing.is_some() {
+            return Err(AdminRefusal::SealBusy { name });
+        }
+        let job = state.start_job(at, branch, name.clone(), work);
+        if discard {
+            // An existing maintenance session may start discarding immediately.
+            state.invalidate_earlier_guests(branch);
+        }
+        state.log_event(at, EventKind::Shrinking { name, from, to, discard });
+        Ok(AdminResponse::of(&JobStarted { job }))
     }
-    state.check_not_frozen(branch)?;
-    let kind = JobKind::Shrink { from, to, discard };
-    if let Some(job) = state.index.jobs.get(&branch) {
-        let same = state.jobs[job].kind == kind;
-        return if same {
-            Ok(AdminResponse::JobStarted { job: *job })
-        } else {
-            Err(state.job_in_progress(*job))
-        };
-    }
-    state.check_replaceable(branch)?;
-    if let Some(link) = row.parent_link() {
-        let parent = state.point_name(link.branch, link.generation);
-        return Err(AdminRefusal::ShrinkClone { name, parent });
-    }
-    if row.sealing.is_some() {
-        return Err(AdminRefusal::SealBusy { name });
-    }
-    let job = state.start_job(at, branch, name.clone(), kind);
-    if discard {
-        // An existing maintenance session may start discarding immediately.
-        state.invalidate_earlier_guests(branch);
-    }
-    state.log_event(at, EventKind::Shrinking { name, from, to, discard });
-    Ok(AdminResponse::JobStarted { job })
 }
 
 /// Handles the session's result. The response is the branch's current job and geometry, whether or not
 /// the result was accepted.
-pub(crate) fn apply_shrunk(
-    state: &mut MetaState,
-    at: u64,
-    branch: BranchId,
-    epoch: Epoch,
-    job: JobId,
-    written: Option<u64>,
-) -> MetaResponse {
-    let row = state.branches.get(&branch);
-    let current = row.is_some_and(|b| b.epoch == epoch && b.session.is_some());
-    let wanted = state.shrinking(branch) == Some(job);
-    let kind = state.jobs.get(&job).map(|j| j.kind).filter(|_| current && wanted);
-    if let Some(JobKind::Shrink { from, to, .. }) = kind {
-        match written {
-            Some(last) => state.end_job(at, branch, JobState::Failed { written: last }),
-            None => commit_shrink(state, at, branch, from, to),
-        }
+impl Apply for Shrunk {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    current_job(state, branch)
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        let Shrunk { branch, epoch, job, written } = *self;
+        let row = state.branches.get(&branch);
+        let current = row.is_some_and(|b| b.epoch == epoch && b.session.is_some());
+        let wanted = state.running_job(branch) == Some(job);
+        if current
+            && wanted
+            && let Some(BranchWork::Shrink(Shrink { from, to, .. })) = state.branch_work(branch)
+        {
+            match written {
+                Some(last) => state.fail_shrink(at, branch, last),
+                None => commit_shrink(state, at, branch, from, to),
+            }
+        }
+        current_job(state, branch)
+    }
 }
 
 fn commit_shrink(state: &mut MetaState, at: u64, branch: BranchId, from: u64, to: u64) {
     let row = state.branches.get_mut(&branch).expect("looked up by the caller");
     assert_eq!(row.geometry.size, from, "the size cannot change while a shrink job runs");
     row.geometry.size = to;
-    state.mark_dirty(Key::Branch(branch));
     state.invalidate_earlier_guests(branch);
     state.end_job(at, branch, JobState::Done);
     state.record_change(Change::Resized(branch));

@@ -2,9 +2,9 @@
 
 use super::class::inherited_copies;
 use crate::core::branches::chunks::Chunks;
-use crate::core::branches::rows::{Branch, Phase};
 use crate::core::branches::survey::{Fault, Survey};
 use crate::core::calls::lookup::find_volume;
+use crate::core::membership::slices::merge_faults;
 use crate::core::placement::planner::capacity::Branches;
 use crate::core::recovery::status::frozen_faults;
 use crate::core::sessions::in_use::Part;
@@ -14,6 +14,7 @@ use crate::features::snapshots::policy::policy_names;
 use crate::features::{access, backups, keys, projects, publications, rewind, snapshots};
 use crate::registry::View;
 use crate::state::MetaState;
+use crate::stored::{Branch, Phase};
 use proto::{BranchId, DriveId, NodeId, VolumeId};
 use schema::marks;
 use schema::refusal::AdminRefusal;
@@ -54,9 +55,7 @@ pub(super) fn note_suspect_drives(view: &View, volume: &mut v1::Volume) {
             action: "if this lasts for more than a few seconds, see blockd's log".into(),
         }
     };
-    volume
-        .faults
-        .extend(crate::features::hosts::slices::merge_faults(state, drives.into_iter().map(fault).collect()));
+    volume.faults.extend(merge_faults(state, drives.into_iter().map(fault).collect()));
 }
 
 pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
@@ -77,10 +76,10 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         chunk_bytes: row.geometry.chunk_bytes(),
         // This includes chunks that remain from before a shrink, because they are healed like the others.
         chunks: state.chunks(volume.branch).map_or(0, Chunks::count),
-        copies: row.class.copies.into(),
+        copies: row.class.copies,
         copies_will_rise: row.class.awaits_nodes(),
-        min_in_sync: row.class.min_in_sync.into(),
-        min_in_force: row.min_in_force.into(),
+        min_in_sync: row.class.min_in_sync,
+        min_in_force: row.min_in_force,
         write_through: row.class.write_through,
         wait_when_degraded: row.class.wait_when_degraded,
         inherited_copies: inherited_copies(state, volume.branch).map(u32::from),
@@ -90,7 +89,7 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         hold: hold(state, id),
         inherits_plaintext: keys::inherits_plaintext(state, id),
         // The row of a frozen branch lacks the guests since the metadata backup.
-        untouched: row.parent.is_none() && row.guests[0].is_none() && !state.is_frozen(volume.branch),
+        untouched: row.parent.is_none() && row.latest_guest.is_none() && !state.is_frozen(volume.branch),
         created_ms: volume.created_ms,
         state: volume_state(state, volume.branch, &survey).into(),
         unhealthy_chunks: survey.degraded,
@@ -146,7 +145,7 @@ fn fault_views(view: &View, branch: BranchId, row: &Branch, survey: &Survey) -> 
         let known = state.drives().get(drive);
         let node = known.map_or(NodeId(0), |d| d.node);
         let down = known.is_some() && state.drive_down(*drive);
-        let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.0)));
+        let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.since_ms)));
         let out = conditions.out.contains(drive);
         let lost = known.map(|_| *drive).into_iter().collect();
         let capacity = view.core.capacity_without(state, &conditions, &lost, Branches::One(branch));
@@ -205,11 +204,11 @@ fn fault_views(view: &View, branch: BranchId, row: &Branch, survey: &Survey) -> 
             action,
         }
     };
-    crate::features::hosts::slices::merge_faults(state, survey.faults.iter().map(describe).collect())
+    merge_faults(state, survey.faults.iter().map(describe).collect())
 }
 
 pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey) -> VolumeState {
-    match state.branches()[&branch].phase {
+    match state.branches()[&branch].phase() {
         _ if state.is_frozen(branch) => VolumeState::Frozen,
         Phase::Creating => VolumeState::Creating,
         _ if survey.unavailable > 0 => VolumeState::Unavailable,
@@ -231,7 +230,7 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         name: volume.name.clone(),
         size: row.geometry.size,
         used: None,
-        copies: row.class.copies.into(),
+        copies: row.class.copies,
         state: volume_state(state, volume.branch, &survey).into(),
         unhealthy_chunks: survey.degraded,
         attached_node: row.guest().map_or(0, |guest| guest.node.0),
@@ -287,7 +286,7 @@ pub(super) fn condition_holds(view: &View, name: &str, wanted: WaitFor) -> Resul
 /// Returns a volume's hold without its ticket.
 pub(crate) fn hold(state: &MetaState, volume: VolumeId) -> Option<v1::Hold> {
     state.hold(volume).map(|hold| v1::Hold {
-        kind: hold.kind.parse::<v1::HoldKind>().unwrap_or_default().into(),
+        kind: hold.kind,
         reason: hold.reason.clone(),
         cold_snapshots: state.backups().cold_snapshots(volume).map(|cold| cold.len() as u64),
     })

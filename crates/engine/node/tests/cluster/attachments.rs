@@ -1,7 +1,7 @@
 //! Attaching: late responses from metad, renamed and deleted volumes, and writes of disconnected clients.
 
 use super::*;
-use cluster::core::commands::command::Plan;
+use cluster::core::placement::plan::Plan;
 
 /// Longer than the node's resend interval, and shorter than the I/O layer's timeout.
 const SLOW_RESPONSE: Span = Span::millis(2500);
@@ -161,7 +161,7 @@ fn open_export_learns_that_its_volume_grew_between_sessions() {
     assert_eq!(cluster.seen.opened[&ExportId(1)].geometry.size, 24 << 20);
     cluster.metad.release_session(branch);
     let volume = cluster.metad.volume(branch);
-    cluster.metad.apply(Op::VolumeResize { volume, from: 24 << 20, to: 32 << 20, plan: Plan::default() });
+    cluster.metad.apply(stored::VolumeResize { volume, from: 24 << 20, to: 32 << 20, plan: Plan::default() });
     wait_fenced(&mut cluster, branch);
     cluster.wait_for(Span::secs(5), |cluster| cluster.seen.opened[&ExportId(1)].geometry.size == 32 << 20);
     cluster.write(1, 1, 30 << 20, &[2; 4096]);

@@ -20,7 +20,7 @@ fn scrub_finds_bad_blocks_which_are_repaired_and_reported() {
     let counters = |cluster: &Cluster| cluster.node(3).drive_views()[0].corruption;
     cluster.run(Span::secs(20));
     assert_eq!(counters(&cluster).found_blocks, 0, "the default scrub is too slow to find the blocks yet");
-    cluster.metad.apply(Op::SettingSet { setting: cluster::Setting::Scrub(10_000) });
+    cluster.metad.set(Setting::Scrub(10_000));
     cluster.wait_for(Span::secs(15), |cluster| counters(cluster).repaired_blocks == 3);
     cluster.run(Span::secs(5));
     assert_eq!((counters(&cluster).bad_blocks, counters(&cluster).found_blocks), (0, 3));

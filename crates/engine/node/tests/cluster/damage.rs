@@ -64,7 +64,7 @@ fn the_scrub_finds_a_loss_in_a_detached_volume() {
     let (mut cluster, branch) = with_written_block();
     cluster.close(1, 1);
     corrupt(&mut cluster, branch, 0, &[1, 2, 3]);
-    cluster.metad.apply(Op::SettingSet { setting: cluster::Setting::Scrub(10_000) });
+    cluster.metad.set(Setting::Scrub(10_000));
     wait_damaged(&mut cluster, branch, true);
     cluster.metad.delete(branch);
     assert!(errors(&mut cluster).is_empty());
@@ -81,7 +81,7 @@ fn different_bad_blocks_on_all_replicas_are_no_loss() {
     cluster.wait_for(Span::secs(60), |cluster| cluster.metad.holder(branch).is_none());
     // Failed attaches delay the repair, so that the leader sees the reports of all three drives.
     cluster.metad.attach_responses_to_lose = 3;
-    cluster.metad.apply(Op::SettingSet { setting: cluster::Setting::Scrub(10_000) });
+    cluster.metad.set(Setting::Scrub(10_000));
     cluster
         .wait_for(Span::secs(30), |cluster| (1..=3).all(|node| cluster.store(node).usage().bad_blocks == 2));
     cluster.wait_for(Span::secs(120), |cluster| {

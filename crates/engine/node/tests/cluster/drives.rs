@@ -201,7 +201,7 @@ fn unknown_drive_is_logged_once_and_a_rolled_back_drive_never_serves() {
     cluster.metad.add_drive(1);
     cluster.metad.add_drive(3);
     // metad records a mount that is missing from the history on the drive of node 3.
-    cluster.metad.apply(Op::DriveMounted {
+    cluster.metad.apply(stored::DriveMounted {
         node: NodeId(3),
         drive: drive_of(3),
         mounts: vec![proto::MountId(u64::MAX)],
@@ -257,7 +257,7 @@ fn node_stops_reporting_a_failed_drive_once_it_is_removed() {
 fn map_limit_reaches_a_mounted_store_and_a_store_that_is_mounted_later() {
     let (mut cluster, _) = with_volume(1);
     assert!(cluster.store(3).usage().map_limit > 16 << 10);
-    cluster.metad.apply(Op::SettingSet { setting: cluster::Setting::BlockMap(16 << 10) });
+    cluster.metad.set(Setting::BlockMap(16 << 10));
     // The map itself gets three quarters of the memory.
     let is_limited =
         |cluster: &Cluster| cluster.node(3).drive_views().iter().any(|view| view.map.limit_bytes == 12 << 10);

@@ -29,7 +29,8 @@ mod space;
 mod stale;
 mod zeroes;
 
-use cluster::{Branch, Op};
+use cluster::stored::setting_set::Setting;
+use cluster::stored::{self, Branch};
 use harness::{CLUSTER, Cluster, HANDLE_STRIDE, Load, drive_of};
 use node::event::Notice;
 use node::{DriveState, Event, ExportError};

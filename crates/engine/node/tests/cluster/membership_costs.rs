@@ -126,7 +126,7 @@ fn a_drain_moves_empty_chunks_in_batches() {
     let work = SIZES.map(|chunks| {
         let (mut cluster, _) = nearly_empty(1, chunks);
         let cost = cost_of(&mut cluster, |cluster| {
-            cluster.metad.apply(Op::NodeDrain { node: NodeId(3), drain: true });
+            cluster.metad.apply(stored::NodeDrain { node: NodeId(3), drain: true });
             cluster.wait_for(Span::secs(20), |cluster| {
                 !cluster.metad.state.index().replicas.contains_key(&drive_of(3))
             });

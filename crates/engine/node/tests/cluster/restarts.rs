@@ -1,7 +1,7 @@
 //! Restarts of a node: how long guests wait for its drive, and when they continue without it.
 
 use super::*;
-use cluster::Class;
+use cluster::stored::Class;
 
 const PAUSE_MAX: Span = Span::millis(500);
 /// The time between the end of a process and the start of the next one.
@@ -12,7 +12,7 @@ const SLOW_MOUNT: Span = Span::secs(5);
 fn with_copies(copies: u8, min_in_sync: u8) -> (Cluster, BranchId) {
     let mut cluster = Cluster::new(3);
     cluster.run(Span::millis(300));
-    let class = Class { min_in_sync, ..Class::of_copies(copies) };
+    let class = Class { min_in_sync: min_in_sync.into(), ..Class::of_copies(copies) };
     let branch = cluster.metad.create_with("v", 1 << 24, &[1, 2, 3][..usize::from(copies)], class);
     cluster.wait_for(Span::secs(5), |cluster| {
         cluster.metad.is_ready(branch) && cluster.metad.holder(branch).is_none()

@@ -1,7 +1,7 @@
 //! Clients that reconnect after their node has restarted. They continue only if the volume has not changed.
 
 use super::*;
-use cluster::core::commands::command::Plan;
+use cluster::core::placement::plan::Plan;
 
 /// Reconnects the client of export `previous` to node 1 as export `export`. Returns whether it may continue.
 #[track_caller]
@@ -86,7 +86,7 @@ fn client_does_not_resume_after_a_rollback_a_shrink_or_a_new_volume_of_the_same_
             let plan = Plan { groups: vec![[2, 3, 1].map(drive_of).to_vec()], chunks: vec![0] };
             let current_branch = branch;
             let generation = Generation(1);
-            cluster.metad.apply(Op::Rollback {
+            cluster.metad.apply(stored::Rollback {
                 volume,
                 current_branch,
                 branch,
@@ -99,7 +99,7 @@ fn client_does_not_resume_after_a_rollback_a_shrink_or_a_new_volume_of_the_same_
             let volume = cluster.metad.volume(branch);
             let from = 16 << 20;
             let to = 8 << 20;
-            cluster.metad.apply(Op::VolumeShrink { volume, branch, from, to, discard: false });
+            cluster.metad.apply(stored::VolumeShrink { volume, branch, from, to, discard: false });
             cluster.wait_for(Span::secs(20), |cluster| cluster.metad.branch(branch).geometry.size == to);
         },
         |cluster, branch| {
@@ -163,7 +163,7 @@ fn reader_follows_a_snapshot_that_was_renamed_meanwhile() {
     let (mut cluster, branch) = with_written_block();
     take_snapshot(&mut cluster, branch, "s");
     cluster.open(1, 2, "v@s");
-    cluster.metad.apply(Op::SnapshotRename {
+    cluster.metad.apply(stored::SnapshotRename {
         branch,
         generation: Generation(1),
         from: "s".into(),

@@ -93,7 +93,7 @@ fn zeroes_that_are_found_in_place_are_flushed_for_fua() {
 #[test]
 fn flattening_a_sparse_clone_copies_only_its_data() {
     let (mut cluster, parent, clone) = sparse_clone(32);
-    cluster.metad.apply(Op::Flatten { volume: cluster.metad.volume(clone), branch: clone });
+    cluster.metad.apply(stored::Flatten { volume: cluster.metad.volume(clone), branch: clone });
     cluster.wait_for(LIMIT, |cluster| !cluster.metad.branch(clone).parent_linked);
     assert_eq!(stored(&cluster, clone), (1, 0));
     let recorded = cluster.store(2).inventory().into_iter().find(|found| found.branch == clone).unwrap();
@@ -112,7 +112,7 @@ fn readers_of_a_flattened_clones_snapshot_outlive_its_parent() {
     wait_created(&mut cluster, nested, 1);
     cluster.open(2, 3, "d");
     cluster.open(3, 4, "c@t");
-    cluster.metad.apply(Op::Flatten { volume: cluster.metad.volume(clone), branch: clone });
+    cluster.metad.apply(stored::Flatten { volume: cluster.metad.volume(clone), branch: clone });
     cluster.wait_for(LIMIT, |cluster| !cluster.metad.branch(clone).parent_linked);
     cluster.metad.delete(parent);
     cluster.wait_for(LIMIT, |cluster| used_extents(cluster) == 1);

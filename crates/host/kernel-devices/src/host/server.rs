@@ -357,7 +357,7 @@ impl From<Problem> for Error {
     fn from(problem: Problem) -> Error {
         match &problem {
             Problem::Refused { code, exit_code, fix, .. } => {
-                let kind = match *code {
+                let kind = match ErrorCode::received(*code) {
                     ErrorCode::NOT_FOUND | ErrorCode::NOT_PUBLISHED => ErrorKind::NotPublished,
                     _ if *exit_code == u32::from(errors::exit::STATE) => ErrorKind::Unavailable,
                     _ => ErrorKind::Other,

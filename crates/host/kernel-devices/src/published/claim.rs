@@ -18,7 +18,13 @@ impl From<ControlError> for Problem {
 }
 
 fn refusal(code: ErrorCode, message: String, fix: &str) -> Problem {
-    Problem::Refused { code, exit_code: code.exit().into(), message, cause: String::new(), fix: fix.into() }
+    Problem::Refused {
+        code: code.number(),
+        exit_code: code.exit().into(),
+        message,
+        cause: String::new(),
+        fix: fix.into(),
+    }
 }
 
 /// Looks up the snapshot `VOLUME@SNAPSHOT`.
@@ -85,7 +91,8 @@ impl Claimant {
     /// Returns whether the device must fail all requests for good after this response of metad.
     pub fn is_fenced_by(&self, problem: &Problem) -> bool {
         let fencing = [ErrorCode::NOT_FOUND, ErrorCode::NOT_PUBLISHED, ErrorCode::CLAIM_LOST];
-        self.resume && matches!(problem, Problem::Refused { code, .. } if fencing.contains(code))
+        self.resume
+            && matches!(problem, Problem::Refused { code, .. } if fencing.contains(&ErrorCode::received(*code)))
     }
 
     async fn show(&self, metad: &Metad) -> Result<v1::Volume, Problem> {

@@ -15,9 +15,9 @@ use api::tokens::{LOGIN_PREFIX, STALE_HEADER};
 use axum::extract::Request;
 use axum::response::Response;
 use cluster::Caller;
-use cluster::features::access::AccessRefusal;
 use errors::ErrorCode;
 use proto::NodeId;
+use schema::access::AccessRefusal;
 use schema::calls;
 use schema::roles::Principal;
 use std::net::IpAddr;
@@ -94,9 +94,10 @@ impl Origin {
         }
         self.caller.entry.caller = format!("{account}@{host}");
         if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
-            let token = roster.web.tokens.get(name).filter(|token| token.is_current(platform::wall_ms()));
+            let token =
+                roster.access.api_tokens().get(name).filter(|token| token.is_current(platform::wall_ms()));
             let token = token.ok_or_else(invalid_token)?;
-            self.token = Some(token.hash);
+            self.token = Some(token.hash.as_slice().try_into().map_err(|_| invalid_token())?);
             self.caller.principal = Principal::Holder(token.rights.clone());
         }
         Ok(())
@@ -228,7 +229,7 @@ pub fn check_again(roster: &Roster) -> Result<(), Status> {
     }
     let Some(hash) = token else { return Ok(()) };
     let of_token =
-        || roster.web.valid_token(&hash, platform::wall_ms()).map(|(_, token)| token.rights.clone());
+        || roster.access.valid_api_token(&hash, platform::wall_ms()).map(|(_, token)| token.rights.clone());
     let rights = roster.login(&hash).map(|(_, rights)| rights).or_else(of_token);
     if rights.map(Principal::Holder) == Some(caller.principal) { Ok(()) } else { Err(invalid_token()) }
 }

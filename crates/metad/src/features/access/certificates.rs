@@ -4,7 +4,7 @@ use super::revocation::Revoked;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
 use api::v1::{self, Done};
-use cluster::features::access::AccessOp;
+use cluster::stored::{JoinTokensCancel, NodeRevoke, UserDelete};
 use schema::rpc;
 use tonic::Status;
 
@@ -26,7 +26,7 @@ async fn create_join_token(
 }
 
 async fn cancel_join_tokens(metad: ClusterRpc, _: v1::CancelTokensRequest) -> Result<Done, Status> {
-    metad.members.issuer.apply(&[], AccessOp::TokensCancel).await?;
+    metad.members.issuer.apply(&[], JoinTokensCancel {}).await?;
     Ok(Done {})
 }
 
@@ -46,13 +46,13 @@ async fn list_users(metad: ClusterRpc, _: v1::ListUsersRequest) -> Result<v1::Us
 
 async fn delete_user(metad: ClusterRpc, request: v1::DeleteUserRequest) -> Result<Done, Status> {
     let v1::DeleteUserRequest { name, request_id } = request;
-    metad.members.issuer.apply(&request_id, AccessOp::UserDelete { name }).await?;
+    metad.members.issuer.apply(&request_id, UserDelete { name }).await?;
     Revoked::Credential.confirm(&metad.members).await
 }
 
 async fn revoke_node(metad: ClusterRpc, request: v1::RevokeNodeRequest) -> Result<Done, Status> {
     let v1::RevokeNodeRequest { name, request_id } = request;
-    metad.members.issuer.apply(&request_id, AccessOp::NodeRevoke { name: name.clone() }).await?;
+    metad.members.issuer.apply(&request_id, NodeRevoke { name: name.clone() }).await?;
     Revoked::Node(&name).confirm(&metad.members).await
 }
 

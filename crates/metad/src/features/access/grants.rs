@@ -4,7 +4,8 @@ use super::revocation::Revoked;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
 use api::v1::{self, Done};
-use cluster::features::access::AccessOp;
+use cluster::features::access::grants_for;
+use cluster::stored::{VolumeGrant, VolumeRevoke};
 use schema::rpc;
 use tonic::Status;
 
@@ -17,7 +18,7 @@ async fn grant(metad: ClusterRpc, request: v1::GrantVolumeRequest) -> Result<Don
     let v1::GrantVolumeRequest { name: volume, user, read_only, request_id } = request;
     // A grant that is already read-only counts too, because this call may be the retry of the restriction.
     let restricts = read_only && has_grant(&metad, volume.clone(), user.clone()).await?;
-    metad.members.issuer.apply(&request_id, AccessOp::Grant { volume, user, read_only }).await?;
+    metad.members.issuer.apply(&request_id, VolumeGrant { volume, user, read_only }).await?;
     if restricts {
         Revoked::Grant.confirm(&metad.members).await?;
     }
@@ -27,14 +28,14 @@ async fn grant(metad: ClusterRpc, request: v1::GrantVolumeRequest) -> Result<Don
 async fn has_grant(metad: &ClusterRpc, volume: String, user: String) -> Result<bool, Status> {
     metad.leadership.confirm().await?;
     let found = metad.driver.read(move |state| {
-        let grants = state.access().grants().get(&user);
-        state.volume_named(&volume).zip(grants).is_some_and(|((id, _), grants)| grants.contains_key(&id))
+        let Some((id, _)) = state.volume_named(&volume) else { return false };
+        grants_for(state, id).iter().any(|(name, _)| *name == user)
     });
     Ok(found.await?)
 }
 
 async fn revoke(metad: ClusterRpc, request: v1::RevokeVolumeRequest) -> Result<Done, Status> {
     let v1::RevokeVolumeRequest { name: volume, user, request_id } = request;
-    metad.members.issuer.apply(&request_id, AccessOp::Revoke { volume, user }).await?;
+    metad.members.issuer.apply(&request_id, VolumeRevoke { volume, user }).await?;
     Revoked::Grant.confirm(&metad.members).await
 }

@@ -4,19 +4,27 @@ use crate::access::gate;
 use crate::access::roster::{Roster, stored};
 use crate::access::upstream::normalize;
 use crate::driver::Driver;
-use crate::rpc::convert::{parse_id, refused, request_id};
+use crate::rpc::convert::{parse_id, refused, request_id, unexpected};
 use crate::rpc::execute::outcome;
 use crate::rpc::leadership::{Leadership, members_in};
 use crate::rpc::{RpcResult, dry_run, internal};
 use api::pki::{Authority, Certificate, Secret, Subject, Token};
 use api::v1::enrollment_service_server::EnrollmentService;
 use api::v1::{self, Certificates};
-use cluster::features::access::login::{Method, NO_KEY};
-use cluster::features::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
+use cluster::features::access::NO_KEY;
+use cluster::stored::applicant::Daemon;
+use cluster::stored::authority_rotate::RotationStep;
+use cluster::stored::enrollment::Enrolled;
+use cluster::stored::{
+    Applicant, AuthorityRotate, Enroll, Enrollment, JoinTokenCreate, MetadApplicant, MetadMove,
+    NodeApplicant, User, UserCreate,
+};
 use cluster::{AdminRefusal, AdminResponse, Op};
 use errors::ErrorCode;
 use platform::{locked, wall_ms};
-use proto::{ClusterId, NodeId, ProcessNumber};
+use proto::{ClusterId, NodeId, ProcessNumber, PublicKeyId};
+use schema::rows::Password;
+use schema::rows::credential::Method;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -63,10 +71,10 @@ impl Issuer {
     }
 
     /// Commits a change. `id` is the request id and may be empty. A dry run ends here.
-    pub async fn apply(&self, id: &[u8], op: AccessOp) -> Result<AdminResponse, Status> {
+    pub async fn apply(&self, id: &[u8], op: impl Into<Op>) -> Result<AdminResponse, Status> {
         self.leadership.confirm().await?;
         let id = request_id(id)?;
-        outcome(&self.leadership, self.driver.submit(dry_run::current(), id, Op::Access(op)).await?)
+        outcome(&self.leadership, self.driver.submit(dry_run::current(), id, op.into()).await?)
     }
 
     fn voters(&self) -> Vec<v1::MetadMember> {
@@ -105,7 +113,7 @@ impl Issuer {
         let secret = Secret::generate();
         let node_only = request.node_only;
         let expires_ms = wall_ms() + ttl_ms;
-        self.apply(&[], AccessOp::TokenCreate { hash: secret.hash().0, ttl_ms, node_only }).await?;
+        self.apply(&[], JoinTokenCreate { hash: secret.hash().0.to_vec(), ttl_ms, node_only }).await?;
         let authority = self.driver.roster().signing()?.certificate.fingerprint();
         let metads = self.voters().into_iter().map(|voter| voter.address).collect();
         Ok(v1::TokenResponse {
@@ -122,26 +130,26 @@ impl Issuer {
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
         let roster = self.roster().await?;
         let certificates = roster.issue(Subject::User(name.clone()), &public_key, &[], expires)?;
-        let issuer = roster.newest()?.certificate.key_id();
-        let user = User { role, key: api::pki::key_id(&public_key), issuer, expires_ms };
-        self.apply(&request_id, AccessOp::UserCreate { name, user, replace }).await?;
+        let issuer = PublicKeyId(roster.newest()?.certificate.key_id());
+        let user = User { role, key: PublicKeyId(api::pki::key_id(&public_key)), issuer, expires_ms };
+        self.apply(&request_id, UserCreate { name, user, replace }).await?;
         Ok(certificates)
     }
 
     pub async fn list_users(&self) -> Result<v1::Users, Status> {
         let roster = self.roster().await?;
-        let newest = roster.newest()?.certificate.key_id();
+        let newest = PublicKeyId(roster.newest()?.certificate.key_id());
         let users = roster.access.users().iter().map(|(name, user)| v1::User {
             name: name.clone(),
             role: user.role.to_string(),
             expires_ms: user.expires_ms,
             outdated: user.key != NO_KEY && user.issuer != newest,
-            login: i32::from(match roster.logins.method(name) {
+            login: i32::from(match roster.access.login_method(name) {
                 None => v1::LoginMethod::Unspecified,
-                Some(Method::Invitation { .. }) => v1::LoginMethod::Invited,
-                Some(Method::Password { totp: None, .. }) => v1::LoginMethod::Password,
-                Some(Method::Password { .. }) => v1::LoginMethod::PasswordAndTotp,
-                Some(Method::Provider { .. }) => v1::LoginMethod::Oidc,
+                Some(Method::Invitation(_)) => v1::LoginMethod::Invited,
+                Some(Method::Password(Password { totp: None, .. })) => v1::LoginMethod::Password,
+                Some(Method::Password(_)) => v1::LoginMethod::PasswordAndTotp,
+                Some(Method::Subject(_)) => v1::LoginMethod::Oidc,
             }),
             tokens: roster.tokens_of(name),
         });
@@ -150,16 +158,16 @@ impl Issuer {
 
     pub async fn rotate(&self, step: v1::RotationStep) -> Result<v1::RotateCaResponse, Status> {
         let cluster = self.roster().await?.cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
-        let step = match step {
+        let rotation_step = match step {
             v1::RotationStep::Unspecified => None,
             v1::RotationStep::Trust => {
                 Some(RotationStep::Trust(stored(&Authority::create(cluster).map_err(internal)?)))
             }
-            v1::RotationStep::Sign => Some(RotationStep::Sign),
-            v1::RotationStep::Retire => Some(RotationStep::Retire),
+            v1::RotationStep::Sign => Some(RotationStep::Sign(())),
+            v1::RotationStep::Retire => Some(RotationStep::Retire(())),
         };
-        if let Some(step) = step {
-            self.apply(&[], AccessOp::Rotate(step)).await?;
+        if rotation_step.is_some() {
+            self.apply(&[], AuthorityRotate { rotation_step }).await?;
         }
         let roster = self.driver.roster();
         // A daemon receives its certificate together with the list, which starts with the issuer.
@@ -194,10 +202,13 @@ fn applicant(request: &v1::EnrollRequest) -> Result<Applicant, Status> {
     }
     let id = Some(request.id).filter(|id| *id != 0);
     if request.metad {
-        return Ok(Applicant::Metad { id, name, address, returning: !request.cluster.is_empty() });
+        let metad = MetadApplicant { id, name, address, returning: !request.cluster.is_empty() };
+        return Ok(Applicant { daemon: Some(Daemon::Metad(metad)) });
     }
     let id = id.map(u32::try_from).transpose().map_err(|_| Status::invalid_argument("invalid node id"))?;
-    Ok(Applicant::Node { id: id.map(NodeId), name, zone, address, process: ProcessNumber(request.process) })
+    let node =
+        NodeApplicant { id: id.map(NodeId), name, zone, address, process: ProcessNumber(request.process) };
+    Ok(Applicant { daemon: Some(Daemon::Node(node)) })
 }
 
 #[tonic::async_trait]
@@ -225,12 +236,13 @@ impl EnrollmentService for Issuer {
         let expires = SystemTime::now() + self.lifetime;
         // A key that cannot be certified must not use the token up.
         roster.issue(Subject::Metad(0), &request.public_key, &hosts, expires)?;
-        let subject =
-            match self.apply(&[], AccessOp::Enroll { token, key, applicant: applicant(&request)? }).await? {
-                AdminResponse::Enrolled(Enrolled::Node(id)) => Subject::Node(id),
-                AdminResponse::Enrolled(Enrolled::Metad(id)) => Subject::Metad(id),
-                other => return Err(internal(format!("unexpected response to an enrollment: {other:?}"))),
-            };
+        let op = Enroll { token: token.to_vec(), key: PublicKeyId(key), applicant: applicant(&request)? };
+        let output = self.apply(&[], op).await?;
+        let subject = match output.get::<Enrollment>().ok().and_then(|enrollment| enrollment.enrolled) {
+            Some(Enrolled::Node(id)) => Subject::Node(id),
+            Some(Enrolled::Metad(id)) => Subject::Metad(id),
+            None => return Err(unexpected(&output)),
+        };
         let certificates = self.driver.roster().issue(subject, &request.public_key, &hosts, expires)?;
         Ok(Response::new(v1::EnrollResponse { certificates: Some(certificates), members: self.voters() }))
     }
@@ -244,7 +256,7 @@ impl EnrollmentService for Issuer {
         if let Subject::Metad(id) = peer.subject {
             let moved = roster.access.metads().get(&id).is_some_and(|row| row.address != request.address);
             if moved && platform::config::is_endpoint(&request.address) {
-                self.apply(&[], AccessOp::MetadMove { id, address: request.address }).await?;
+                self.apply(&[], MetadMove { id, address: request.address }).await?;
             }
         }
         let current = request.current.unwrap_or_default();

@@ -11,20 +11,26 @@ use crate::rpc::routes::Routes;
 use api::error::refusal;
 use api::pki::Fingerprint;
 use api::v1::{self, Done};
+use cluster::Op;
+use cluster::features::access::INVITATION_TTL_MS;
+use cluster::stored::{
+    CertificateSet, InvitationAccept, PasswordLogin, PasswordSet, ProviderLogin, ProviderSet, TotpSet,
+    UserDelete, UserInvite, UserRoleSet,
+};
 use errors::ErrorCode;
 use platform::wall_ms;
-use schema::access::login::{
-    Hidden, HttpsCertificate, INVITATION_TTL_MS, Inviter, LoginOp, Method, Provider, Stamp, Totp, UserChange,
-};
-use schema::access::web::WebOp;
-use schema::access::{AccessOp, AccessRefusal};
+use prost::Message;
+use schema::access::AccessRefusal;
+use schema::access::login::Stamp;
 use schema::roles::Rights;
+use schema::rows::credential::Method;
+use schema::rows::{Account, GroupRights, HttpsCertificate, Inviter, Provider, Totp};
 use schema::rpc;
 use tonic::Status;
 use web::login::site::Installed;
 use web::login::{in_background, oidc, random, random_text, totp};
 
-/// The size limit of a provider's settings or of a certificate, in bytes. They share one row with all logins.
+/// The size limit of a provider's settings or of a certificate, in bytes. Every dashboard keeps a copy of both.
 const SETTINGS_MAX: usize = 32 << 10;
 
 pub(super) fn register(routes: &mut Routes) {
@@ -42,13 +48,13 @@ pub(super) fn register(routes: &mut Routes) {
     routes.unary(rpc::ReadSite, read_site);
 }
 
-async fn apply(members: &Members, id: &[u8], op: LoginOp) -> Result<Done, Status> {
-    members.issuer.apply(id, AccessOp::Web(WebOp::Login(Box::new(op)))).await?;
+async fn apply(members: &Members, id: &[u8], op: Op) -> Result<Done, Status> {
+    members.issuer.apply(id, op).await?;
     Ok(Done {})
 }
 
 /// Like [`apply`], for a change that ends sessions or reduces their rights.
-async fn revoke(members: &Members, id: &[u8], op: LoginOp) -> Result<Done, Status> {
+async fn revoke(members: &Members, id: &[u8], op: Op) -> Result<Done, Status> {
     apply(members, id, op).await?;
     Revoked::Credential.confirm(members).await
 }
@@ -71,8 +77,11 @@ fn login_rights(role: &str) -> Result<Rights, Status> {
 fn inviter() -> Inviter {
     let caller = gate::caller().map(|caller| caller.entry.caller).unwrap_or_default();
     match caller.strip_prefix("user/") {
-        Some(user) => Inviter::User(user.split_once('@').map_or(user, |(name, _)| name).into()),
-        None => gate::credential().map_or(Inviter::Root, Inviter::Token),
+        Some(user) => {
+            let name = user.split_once('@').map_or(user, |(name, _)| name);
+            Inviter { user: Some(name.into()), token: None }
+        }
+        None => Inviter { user: None, token: gate::credential().map(Vec::from) },
     }
 }
 
@@ -87,15 +96,16 @@ async fn invite(metad: ClusterRpc, request: v1::InviteUserRequest) -> Result<v1:
     let secret = random_text();
     // Browsers do not send a fragment, so the secret reaches no proxy's log.
     let path = format!("/#user={name}&invitation={secret}");
-    let change = UserChange::Invite {
+    let op = UserInvite {
+        user: name,
         rights,
-        hash: Fingerprint::of(secret.as_bytes()).0,
-        stamp: random(),
+        hash: Fingerprint::of(secret.as_bytes()).0.to_vec(),
+        stamp: random().to_vec(),
         reset,
         inviter: inviter(),
     };
     let expires_ms = wall_ms() + INVITATION_TTL_MS;
-    apply(&metad.members, &[], LoginOp::User(name, change)).await?;
+    apply(&metad.members, &[], op.into()).await?;
     let url = if metad.members.dashboard.is_empty() {
         String::new()
     } else {
@@ -110,7 +120,7 @@ async fn set_user(metad: ClusterRpc, request: v1::SetUserRequest) -> Result<Done
     let old =
         metad.members.issuer.roster().await?.access.users().get(&request.name).map(|user| user.role.clone());
     let is_promotion = old.is_some_and(|old| old != rights && rights.cover(&old));
-    let op = LoginOp::User(request.name, UserChange::SetRole { rights });
+    let op = Op::from(UserRoleSet { user: request.name, rights });
     if is_promotion {
         apply(&metad.members, &request.request_id, op).await
     } else {
@@ -123,10 +133,10 @@ async fn commit_login(
     members: &Members,
     name: &str,
     address: &str,
-    change: UserChange,
+    op: Op,
     stamp: Stamp,
 ) -> Result<v1::LoginStamp, Status> {
-    gate::attributed_to(name, address, apply(members, &[], LoginOp::User(name.into(), change))).await?;
+    gate::attributed_to(name, address, apply(members, &[], op)).await?;
     Ok(v1::LoginStamp { stamp: stamp.to_vec() })
 }
 
@@ -135,16 +145,19 @@ async fn log_in(metad: ClusterRpc, request: v1::LogInRequest) -> Result<v1::Logi
     metad.leadership.check()?;
     let roster = metad.driver.roster();
     let v1::LogInRequest { name, password, invitation, address, .. } = request.clone();
-    let account = roster.logins.accounts.get(&name).cloned();
+    let account = roster.access.accounts().get(&name).cloned();
     if invitation.is_empty() {
         let (stamp, step) = metad.members.issuer.verifier.verify(account, request).await.map_err(refusal)?;
-        return commit_login(&metad.members, &name, &address, UserChange::LogIn { stamp, step }, stamp).await;
+        let op = PasswordLogin { user: name.clone(), stamp: stamp.to_vec(), step };
+        return commit_login(&metad.members, &name, &address, op.into(), stamp).await;
     }
     let invitation = Fingerprint::of(invitation.as_bytes()).0;
-    let account = account.filter(|_| roster.logins.invited(&invitation, wall_ms(), 0) == Some(&name));
-    let stamp = account.ok_or_else(|| refusal(AccessRefusal::BadInvitation.failure()))?.stamp;
+    let account = account.filter(|_| roster.access.is_invited(&name, &invitation, wall_ms(), 0));
+    let stamp = account.as_ref().and_then(Account::valid_stamp);
+    let stamp = stamp.ok_or_else(|| refusal(AccessRefusal::BadInvitation.failure()))?;
     let password = metad.members.issuer.verifier.hash(password).await.map_err(refusal)?;
-    commit_login(&metad.members, &name, &address, UserChange::Accept { invitation, password }, stamp).await
+    let op = InvitationAccept { user: name.clone(), invitation: invitation.to_vec(), password };
+    commit_login(&metad.members, &name, &address, op.into(), stamp).await
 }
 
 /// Returns a valid, unused name. People can often choose their name at the provider, so it never selects an existing user.
@@ -163,13 +176,14 @@ async fn log_in_with_oidc(
 ) -> Result<v1::LoginStamp, Status> {
     let v1::LogInWithOidcRequest { subject, name, groups, revision, address } = request;
     let roster = metad.members.issuer.roster().await?;
-    let provider = roster.logins.site.provider.as_ref().filter(|_| roster.logins.site.revision == revision);
+    let site = roster.access.site();
+    let provider = site.provider.as_ref().filter(|_| site.revision == revision);
     let provider = provider.ok_or_else(|| refusal(AccessRefusal::ProviderChanged.failure()))?;
-    let known = roster.logins.of_subject(&subject).cloned();
+    let known = roster.access.of_subject(&subject).cloned();
     let Some(rights) = provider.rights_of(&groups).cloned() else {
         // The person has left the groups, so the open sessions end too.
         if let Some(name) = known {
-            metad.members.issuer.apply(&[], AccessOp::UserDelete { name }).await?;
+            metad.members.issuer.apply(&[], UserDelete { name }).await?;
         }
         let cause = format!(
             "no group of {name:.64} is mapped to a role; the provider lists [{:.200}]",
@@ -181,22 +195,16 @@ async fn log_in_with_oidc(
     let name = known.unwrap_or_else(|| free_name(&roster, &name));
     // The old stamp must not return if the user is deleted before the command is applied.
     let new = random();
-    let stamp = roster.logins.accounts.get(&name).map_or(new, |account| account.stamp);
-    commit_login(
-        &metad.members,
-        &name,
-        &address,
-        UserChange::Admit { subject, rights, revision, stamp: new },
-        stamp,
-    )
-    .await
+    let stamp = roster.access.accounts().get(&name).and_then(Account::valid_stamp).unwrap_or(new);
+    let op = ProviderLogin { user: name.clone(), subject, rights, revision, stamp: new.to_vec() };
+    commit_login(&metad.members, &name, &address, op.into(), stamp).await
 }
 
 /// Returns the name and the stamp of the caller, which must have logged in with a password.
 async fn own_account(members: &Members) -> Result<(String, Stamp), Status> {
     let roster = members.issuer.roster().await?;
-    let own = gate::credential().and_then(|stamp| Some((roster.logins.stamped(&stamp)?.clone(), stamp)));
-    own.filter(|(name, _)| matches!(roster.logins.method(name), Some(Method::Password { .. }))).ok_or_else(
+    let own = gate::credential().and_then(|stamp| Some((roster.access.stamped(&stamp)?.clone(), stamp)));
+    own.filter(|(name, _)| matches!(roster.access.login_method(name), Some(Method::Password(_)))).ok_or_else(
         || {
             let cause = "it uses a token, a certificate or single sign-on";
             let text = [
@@ -219,12 +227,8 @@ async fn set_password(metad: ClusterRpc, request: v1::SetPasswordRequest) -> Res
     let (name, stamp) = own_account(&metad.members).await?;
     metad.members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
     let password = metad.members.issuer.verifier.hash(request.password).await.map_err(refusal)?;
-    revoke(
-        &metad.members,
-        &[],
-        LoginOp::User(name, UserChange::SetPassword { stamp, password, next: random() }),
-    )
-    .await
+    let op = PasswordSet { user: name, stamp: stamp.to_vec(), password, next: random().to_vec() };
+    revoke(&metad.members, &[], op.into()).await
 }
 
 async fn offer_totp(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::TotpOffer, Status> {
@@ -235,7 +239,7 @@ async fn offer_totp(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::TotpOffe
 async fn set_totp(metad: ClusterRpc, request: v1::SetTotpRequest) -> Result<Done, Status> {
     let (name, stamp) = own_account(&metad.members).await?;
     let totp = match totp::step_of(&request.secret, &request.code, wall_ms()) {
-        Some(last_step) => Some(Totp { secret: Hidden(request.secret), last_step }),
+        Some(last_step) => Some(Totp { secret: request.secret, last_step }),
         None if request.secret.is_empty() => None,
         None => {
             let cause =
@@ -247,8 +251,8 @@ async fn set_totp(metad: ClusterRpc, request: v1::SetTotpRequest) -> Result<Done
         }
     };
     metad.members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
-    revoke(&metad.members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp, next: random() }))
-        .await
+    let op = TotpSet { user: name, stamp: stamp.to_vec(), totp, next: random().to_vec() };
+    revoke(&metad.members, &[], op.into()).await
 }
 
 fn parse_provider(
@@ -267,17 +271,17 @@ fn parse_provider(
         // The name of an LDAP group contains equal signs.
         let parts = entry.rsplit_once('=').filter(|(group, _)| !group.is_empty());
         let (group, role) = parts.ok_or_else(|| invalid(&format!("\"{entry:.80}\" is not GROUP=ROLE")))?;
-        roles.push((group.to_owned(), login_rights(role)?));
+        roles.push(GroupRights { group: group.into(), rights: login_rights(role)? });
     }
     let kept = old
         .filter(|old| old.issuer == issuer && old.client_id == client_id)
         .map(|old| old.client_secret.clone());
-    let client_secret = secret.map(Hidden).or(kept).unwrap_or_default();
+    let client_secret = secret.or(kept).unwrap_or_default();
     let groups_claim = if groups_claim.is_empty() { "groups".into() } else { groups_claim };
     Ok(Provider { issuer, client_id, client_secret, ca_pem, groups_claim, roles })
 }
 
-fn check_size(request: &impl prost::Message) -> Result<(), Status> {
+fn check_size(request: &impl Message) -> Result<(), Status> {
     if request.encoded_len() > SETTINGS_MAX { Err(invalid("it is larger than 32 KiB")) } else { Ok(()) }
 }
 
@@ -285,14 +289,14 @@ async fn set_oidc(metad: ClusterRpc, request: v1::SetOidcRequest) -> Result<Done
     check_size(&request)?;
     let v1::SetOidcRequest { provider, client_secret, remove, request_id } = request;
     if remove {
-        return revoke(&metad.members, &request_id, LoginOp::SetProvider(None)).await;
+        return revoke(&metad.members, &request_id, ProviderSet { provider: None }.into()).await;
     }
     let roster = metad.members.issuer.roster().await?;
     let provider =
-        parse_provider(provider.unwrap_or_default(), client_secret, roster.logins.site.provider.as_ref())?;
+        parse_provider(provider.unwrap_or_default(), client_secret, roster.access.site().provider.as_ref())?;
     let checked = in_background(move || oidc::check(&provider).map(|()| provider)).await.map_err(refusal)?;
-    let op = LoginOp::SetProvider(Some(checked.map_err(refusal)?));
-    match roster.logins.site.provider {
+    let op = Op::from(ProviderSet { provider: Some(checked.map_err(refusal)?) });
+    match roster.access.site().provider {
         Some(_) => revoke(&metad.members, &request_id, op).await,
         None => apply(&metad.members, &request_id, op).await,
     }
@@ -302,25 +306,26 @@ async fn set_certificate(metad: ClusterRpc, request: v1::SetHttpsCertificateRequ
     check_size(&request)?;
     let v1::SetHttpsCertificateRequest { chain_pem, key_pem, remove, request_id } = request;
     if remove {
-        return apply(&metad.members, &request_id, LoginOp::SetCertificate(None)).await;
+        return apply(&metad.members, &request_id, CertificateSet { certificate: None }.into()).await;
     }
     let unusable = |cause: &str| {
         let fix = "give a current certificate with its chain, and its unencrypted key, both in PEM encoding";
         refuse(ErrorCode::INVALID_LOGIN_SETTING, ["cannot install the certificate", cause, fix])
     };
-    let certificate = HttpsCertificate { chain_pem: Hidden(chain_pem), key_pem: Hidden(key_pem) };
+    let certificate = HttpsCertificate { chain_pem, key_pem };
     if Installed::parse(&certificate).map_err(|cause| unusable(&cause))?.expires_ms <= wall_ms() {
         return Err(unusable("it has expired"));
     }
-    apply(&metad.members, &request_id, LoginOp::SetCertificate(Some(certificate))).await
+    apply(&metad.members, &request_id, CertificateSet { certificate: Some(certificate) }.into()).await
 }
 
 async fn show_settings(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::LoginSettings, Status> {
-    let site = metad.members.issuer.roster().await?.logins.site.clone();
+    let site = metad.members.issuer.roster().await?.access.site().clone();
     let installed = site.certificate.as_ref().map(Installed::parse).transpose().map_err(internal)?;
     Ok(v1::LoginSettings {
-        provider: site.provider.map(|Provider { issuer, client_id, ca_pem, groups_claim, roles, .. }| {
-            let roles = roles.iter().map(|(group, rights)| format!("{group}={rights}")).collect();
+        provider: site.provider.map(|provider| {
+            let roles = provider.role_texts();
+            let Provider { issuer, client_id, ca_pem, groups_claim, .. } = provider;
             v1::OidcProvider { issuer, client_id, roles, groups_claim, ca_pem }
         }),
         certificate_expires_ms: installed.as_ref().map(|installed| installed.expires_ms),
@@ -330,5 +335,5 @@ async fn show_settings(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::Login
 
 async fn read_site(metad: ClusterRpc, _: v1::LoginQuery) -> Result<v1::EncodedSite, Status> {
     metad.leadership.check()?;
-    Ok(v1::EncodedSite { site: postcard::to_stdvec(&metad.driver.roster().logins.site).map_err(internal)? })
+    Ok(v1::EncodedSite { site: metad.driver.roster().access.site().encode_to_vec() })
 }

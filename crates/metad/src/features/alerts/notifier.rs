@@ -1,18 +1,19 @@
 //! Sends the alerts that [`Tracker`] finds due, and stores the problems that each target knows of.
 //!
 //! A delivery is stored only after it has succeeded, so a crash can repeat a message but cannot suppress one. The
-//! cluster's problems are stored in a record, for the next leader. An outage is stored in a local file, because
+//! cluster's problems are stored in the metadata, for the next leader. An outage is stored in a local file, because
 //! nothing can be committed during it.
 
-use super::{note, targets};
+use super::note;
 use crate::rpc::members::Members;
-use cluster::features::backups::records::Commit;
-use cluster::{MetaState, Op};
+use cluster::MetaState;
+use cluster::features::alerts::{announced, targets};
+use cluster::stored::{AlertsAnnounced, Announced};
 use platform::locked;
-use schema::alerts::{AlertTarget, Announced, Problem};
-use schema::backups::Record;
+use schema::json;
+use schema::rows::{AlertTarget, Problem};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -30,28 +31,50 @@ const OUTAGES_FILE: &str = "alerts.json";
 struct Stored {
     name: String,
     target: AlertTarget,
+    /// Its revision is 0 if there is no row yet.
     announced: Announced,
-    /// The version of the record `announced`, or 0 if there is none.
-    version: u64,
 }
 
 /// Returns the name of the cluster and its targets.
 fn read(state: &MetaState) -> (String, Vec<Stored>) {
-    let all = targets(state).into_iter().map(|(name, target)| {
+    let all = targets(state).iter().map(|(name, target)| {
         let address = format!("{} {}", target.url, target.to.join(","));
         let audience = api::pki::Fingerprint::of(address.as_bytes()).to_string();
-        let record = state.backups().find::<Announced>(&name).filter(|record| record.audience == audience);
-        let problems = record.map(|record| record.problems.clone()).unwrap_or_default();
-        let version = state.backups().version::<Announced>(&name);
-        Stored { name, target, announced: Announced { audience, problems }, version }
+        let mut announced = announced(state, name).cloned().unwrap_or_default();
+        if announced.audience != audience {
+            announced.audience = audience;
+            announced.problems.clear();
+        }
+        Stored { name: name.clone(), target: target.clone(), announced }
     });
     (state.header().cluster.as_ref().map(|cluster| cluster.name.clone()).unwrap_or_default(), all.collect())
 }
 
-/// The problems that a message leaves open, and the version of the record from which they follow.
+/// Reads the outages that [`save_outages`] has stored.
+fn load_outages(state_dir: &Path) -> Option<BTreeMap<String, Problem>> {
+    let file = std::fs::read(state_dir.join(OUTAGES_FILE)).ok()?;
+    let objects: BTreeMap<String, json::Object> = serde_json::from_slice(&file).ok()?;
+    let mut outages = BTreeMap::new();
+    for (target, object) in objects {
+        let message = json::read(&schema::reflect::descriptor::<Problem>(), &object).ok()?;
+        outages.insert(target, message.transcode_to::<Problem>().ok()?);
+    }
+    Some(outages)
+}
+
+fn save_outages(state_dir: &Path, outages: &BTreeMap<String, Problem>) -> std::io::Result<()> {
+    let objects = outages.iter().map(|(target, outage)| (target.clone(), json::of(outage)));
+    platform::files::replace(
+        state_dir,
+        OUTAGES_FILE,
+        serde_json::Value::Object(objects.collect()).to_string(),
+    )
+}
+
+/// The problems that a message leaves open, and the revision of the row from which they follow.
 struct Sent {
     problems: Vec<Problem>,
-    version: u64,
+    revision: u64,
 }
 
 /// The deliveries to one target. Each target has its own, so that a dead server delays no other.
@@ -59,7 +82,7 @@ struct Sent {
 struct Channel {
     target: AlertTarget,
     delivery: Option<(JoinHandle<Result<(), String>>, Sent)>,
-    /// The latest successful delivery. It takes precedence over the record until that changes.
+    /// The latest successful delivery. It takes precedence over the row until that changes.
     sent: Option<Sent>,
     pause: Duration,
     retry_at: Option<Instant>,
@@ -75,9 +98,8 @@ struct Notifier {
 
 /// Follows `view`, and sends the alerts. Never returns.
 pub async fn run(members: Members, mut view: watch::Receiver<View>, state_dir: PathBuf) {
-    let file = std::fs::read(state_dir.join(OUTAGES_FILE)).unwrap_or_default();
     // Without the file, at worst the end of an outage goes unannounced.
-    let outages = serde_json::from_slice(&file).unwrap_or_default();
+    let outages = load_outages(&state_dir).unwrap_or_default();
     let mut notifier = Notifier { members, state_dir, tracker: Tracker::new(Instant::now()), outages };
     let mut channels = BTreeMap::<String, Channel>::new();
     while view.changed().await.is_ok() {
@@ -126,8 +148,7 @@ impl Notifier {
         if self.outages.get(name) != outage.as_ref() {
             self.outages.remove(name);
             self.outages.extend(outage.map(|outage| (name.to_owned(), outage)));
-            let json = serde_json::json!(self.outages).to_string();
-            if let Err(error) = platform::files::replace(&self.state_dir, OUTAGES_FILE, json) {
+            if let Err(error) = save_outages(&self.state_dir, &self.outages) {
                 tracing::warn!(%error, "cannot save the state of the alerts in state_dir");
             }
         }
@@ -141,7 +162,7 @@ impl Notifier {
         if channel.delivery.is_some() || !self.members.is_voter() {
             return;
         }
-        let sent = channel.sent.as_ref().filter(|sent| sent.version == stored.version);
+        let sent = channel.sent.as_ref().filter(|sent| sent.revision == stored.announced.revision);
         let mut known = sent.map_or(&stored.announced.problems, |sent| &sent.problems).clone();
         if known != stored.announced.problems && self.is_leader() && self.store(stored, known.clone()).await {
             return;
@@ -151,23 +172,32 @@ impl Notifier {
         if channel.retry_at.is_none_or(|at| now >= at)
             && let Some(change) = self.tracker.due(&known, now)
         {
-            let sent = Sent { problems: change.open.clone(), version: stored.version };
+            let sent = Sent { problems: change.open.clone(), revision: stored.announced.revision };
             let sender = self.members.host_name();
             let message = Message { cluster: cluster.into(), sender, time_ms: platform::wall_ms(), change };
             channel.delivery = Some((tokio::spawn(send(stored.target.clone(), message)), sent));
         }
     }
 
-    /// Returns whether the record was written. If not, the next poll tries again.
+    /// Returns whether the row was written. If not, the next poll tries again.
     async fn store(&self, stored: &Stored, problems: Vec<Problem>) -> bool {
-        let key = Announced::key(&stored.name);
-        let record = Announced { audience: stored.announced.audience.clone(), problems };
-        let commit = Commit {
-            expected: [(key.clone(), stored.version)].into(),
-            writes: [(key, Some(record.encode()))].into(),
-            ..Commit::default()
-        };
-        let request = self.members.driver.submit(None, None, Op::Records(commit));
+        let announced = Announced { problems, ..stored.announced.clone() };
+        let op = AlertsAnnounced { name: stored.name.clone(), announced };
+        let request = self.members.driver.submit(None, None, op.into());
         matches!(tokio::time::timeout(COMMIT_TIMEOUT, request).await, Ok(Ok(Some(Ok(_)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_announced_outage_survives_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let check = api::v1::HealthCheck { text: "no leader; m1 is down".into(), ..Default::default() };
+        let outages = BTreeMap::from([("chat".to_owned(), alerts::outage(check))]);
+        save_outages(dir.path(), &outages).unwrap();
+        assert_eq!(load_outages(dir.path()), Some(outages));
     }
 }

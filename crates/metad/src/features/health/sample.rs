@@ -4,7 +4,6 @@ use crate::monitoring::{Cached, Observer, SHARED_FOR_MAX};
 use crate::rpc::members::Members;
 use api::v1::{self, ClusterSample, ClusterStatus};
 use cluster::Inputs;
-use cluster::core::commands::event::EventKind;
 use platform::{locked, wall_ms};
 use schema::calls::Method;
 use schema::rpc;
@@ -129,9 +128,8 @@ impl Observer {
         let summary = members.driver.read(move |state| {
             let sizes = state.volumes().values().map(|volume| state.branches()[&volume.branch].geometry.size);
             let provisioned = sizes.fold(0, u64::saturating_add);
-            let failed =
-                state.events().values().rfind(|event| matches!(event.kind, EventKind::SealAborted { .. }));
-            (provisioned, state.header().last_event, failed.map(|event| event.at_ms))
+            let failed = state.events().values().rfind(|event| event.kind() == v1::EventKind::SealAborted);
+            (provisioned, state.header().last_event, failed.map(|event| event.time_ms))
         });
         let (provisioned, last_event, snapshot_failed_ms) = summary.await?;
         let totals = Totals { provisioned, growth_per_day, ..usage.totals(None) };
@@ -142,7 +140,7 @@ impl Observer {
         }
         let status = self.add_checks(members, status).await?;
         let status = self.diagnose(status, nodes.clone(), drives.clone()).await?;
-        let records = self.backup_records(members).await?;
+        let backups = self.backup_state(members).await?;
         let sample = ClusterSample {
             time_ms: wall_ms(),
             capacity: Some(capacity::limit_to_pools(capacity::summarize(&nodes, &drives, totals), &pools)),
@@ -152,7 +150,7 @@ impl Observer {
             jobs,
             last_event,
             snapshot_failed_ms,
-            records,
+            backups: Some(backups),
             ..locked(&self.telemetry).sample(nodes, drives, Instant::now())
         };
         Ok((sample, platform::process::cpu_time().saturating_sub(cpu_before)))

@@ -1,27 +1,29 @@
-//! The calls that plan, start and cancel a reboot, a shutdown and a fire drill.
+//! The calls that plan and start a reboot, a shutdown and a fire drill.
 
-use super::{store, survey};
-use crate::access::gate;
+use super::survey;
 use crate::rpc::convert::{refused, request_id};
 use crate::rpc::execute::ClusterRpc;
+use crate::rpc::internal;
 use api::error::refusal;
-use api::v1::{self, EventKind, JobKind};
+use api::v1::{self, JobKind};
 use cluster::AdminRefusal;
+use cluster::features::hosts::procedure::{Facts, check_alone};
+use cluster::stored::{JobStarted, ProcedureJob, ProcedureStart, ProcedureTarget};
 use errors::{ErrorCode, Failure};
 use proto::text::{abbreviate, list};
-use schema::procedure::{Claim, Facts, Kind, Procedure, Target};
+use schema::rows::JobRow;
 use schema::rpc;
 use std::collections::BTreeSet;
 use tonic::Status;
 
 /// A procedure that has not been stored, and the sentences that describe its effects.
-type Draft = (Procedure, Vec<String>);
+type Draft = (ProcedureStart, Vec<String>);
 
 /// Serves `PlanProcedure`.
 pub async fn plan(metad: ClusterRpc, request: v1::PlanProcedureRequest) -> Result<v1::ProcedurePlan, Status> {
     metad.leadership.confirm().await?;
     let (procedure, effects) = draft(&metad, request.kind(), request.node).await?;
-    Ok(v1::ProcedurePlan { nodes: names(&procedure.targets), effects })
+    Ok(v1::ProcedurePlan { nodes: names(&procedure.progress.targets), effects })
 }
 
 /// Serves `StartProcedure`.
@@ -32,7 +34,10 @@ pub async fn start(metad: ClusterRpc, request: v1::StartProcedureRequest) -> Res
         return Ok(job);
     }
     let result = match draft(&metad, request.kind(), request.node).await {
-        Ok((new, _)) => store::insert(&metad, Procedure { request: request.request_id.clone(), ..new }).await,
+        Ok((mut new, _)) => {
+            new.work.request.clone_from(&request.request_id);
+            submit_start(&metad, new).await
+        }
         Err(status) => Err(status),
     };
     match result {
@@ -44,64 +49,36 @@ pub async fn start(metad: ClusterRpc, request: v1::StartProcedureRequest) -> Res
 
 /// Returns the job that the request with this ID has started.
 async fn started_by(metad: &ClusterRpc, id: Vec<u8>) -> Result<Option<v1::Job>, Status> {
+    if id.is_empty() {
+        return Ok(None);
+    }
     let read = metad.driver.read(move |state| {
-        state
-            .backups()
-            .values::<Procedure>()
-            .find(|old| !id.is_empty() && old.request == id)
-            .map(Procedure::job)
+        let has_id = |row: &&JobRow| row.work.get::<ProcedureJob>().is_some_and(|work| work.request == id);
+        state.jobs().values().find(has_id).map(JobRow::view)
     });
     Ok(read.await?)
 }
 
-/// Serves `CancelJob`. The leader's handler cancels all jobs but procedures.
-pub async fn cancel(metad: ClusterRpc, request: v1::CancelJobRequest) -> Result<v1::Done, Status> {
-    metad.leadership.confirm().await?;
-    if cancel_procedure(&metad, request.id).await? {
-        return Ok(v1::Done {});
-    }
-    metad.members.call(rpc::CancelJob, request).await
-}
-
-/// Asks job `id` to clean up and end. Returns false if it is not a procedure.
-async fn cancel_procedure(metad: &ClusterRpc, id: u64) -> Result<bool, Status> {
-    loop {
-        let read =
-            metad.driver.read(move |state| state.backups().get::<Procedure>(&Procedure::record_name(id)));
-        let Some(mut stored) = read.await? else { return Ok(false) };
-        // The gate admits every operator to this call, and the leader checks no privilege for a submitted command.
-        if !schema::calls::allow(&gate::principal(), "StartProcedure") {
-            let failure =
-                Failure::new(ErrorCode::FORBIDDEN, format!("only an administrator may cancel job j{id}"));
-            return Err(refusal(failure.fix("ask an administrator of the cluster")));
-        }
-        if stored.value.cancel {
-            return Ok(true);
-        }
-        if !stored.value.is_running() {
-            let state = stored.value.job().state().to_string();
-            return Err(refused(&AdminRefusal::JobFinished { name: format!("j{id}"), state }));
-        }
-        stored.value.cancel = true;
-        let event = (EventKind::ProcedureCancelled, "is being cancelled".into());
-        if store::write(metad, store::commit(&stored.value, stored.version, Some(event))).await? {
-            return Ok(true);
-        }
-    }
+/// Starts a procedure, and returns its job.
+pub(super) async fn submit_start(metad: &ClusterRpc, mut new: ProcedureStart) -> Result<v1::Job, Status> {
+    new.work.nonce = platform::random_u64().map_err(internal)?;
+    let output = metad.members.submit(&[], new.into()).await?;
+    let job = output.get::<JobStarted>().map_err(|error| refused(&error))?.job;
+    let view = metad.driver.read(move |state| state.jobs().get(&job).map(JobRow::view)).await?;
+    view.ok_or_else(|| refused(&AdminRefusal::OutcomeUnknown))
 }
 
 async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft, Status> {
-    let kind = match (kind, node.is_empty()) {
-        (JobKind::Reboot, false) => Kind::Reboot,
-        (JobKind::Shutdown, true) => Kind::Shutdown,
-        (JobKind::FireDrill, true) => Kind::FireDrill,
+    match (kind, node.is_empty()) {
+        (JobKind::Reboot, false) | (JobKind::Shutdown | JobKind::FireDrill, true) => {}
         _ => {
             let fix = "ask for a reboot with a node, or for a shutdown or a fire drill without one";
             return Err(refusal(Failure::usage("there is no such procedure", fix)));
         }
-    };
-    metad.driver.read(move |state| store::check_alone(state, kind)).await??;
-    let nodes = if kind == Kind::Reboot {
+    }
+    // The command checks this too, but the survey would blame the nodes that the other procedure has stopped.
+    metad.driver.read(|state| check_alone(state, None)).await?.map_err(|error| refused(&error))?;
+    let nodes = if kind == JobKind::Reboot {
         vec![metad.members.call(rpc::ShowNode, v1::ShowNodeRequest { node }).await?]
     } else {
         metad.members.call(rpc::ListNodes, v1::ListNodesRequest {}).await?.nodes
@@ -109,12 +86,12 @@ async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft,
     let ids = Vec::from_iter(nodes.iter().map(|node| node.id));
     let facts = survey::observe(metad, &ids, String::new()).await?;
     let (mut procedure, effects) = match (kind, nodes.first()) {
-        (Kind::Reboot, Some(node)) => reboot(metad, node, &facts).await,
-        (Kind::Shutdown, Some(_)) => shutdown(metad, &nodes, &facts).await,
+        (JobKind::Reboot, Some(node)) => reboot(metad, node, &facts).await,
+        (JobKind::Shutdown, Some(_)) => shutdown(metad, &nodes, &facts).await,
         (_, Some(_)) => drill(metad, &nodes, &facts).await,
         (_, None) => Err(not_now("the cluster has no nodes", "", "blockctl cluster join")),
     }?;
-    procedure.record_hosts(&facts);
+    procedure.progress.record_hosts(&facts);
     Ok((procedure, effects))
 }
 
@@ -122,13 +99,17 @@ fn not_now(message: &str, cause: &str, fix: &str) -> Status {
     refusal(Failure::new(ErrorCode::PROCEDURE_REFUSED, message).cause(cause).fix(fix))
 }
 
-fn names(targets: &[Target]) -> Vec<String> {
+fn names(targets: &[ProcedureTarget]) -> Vec<String> {
     targets.iter().map(|target| target.name.clone()).collect()
 }
 
-fn target_of(node: &v1::Node) -> Target {
-    let claim = if node.maintenance { Claim::None } else { Claim::Wanted };
-    Target { node: node.id, name: node.name.clone(), claim, ..Target::default() }
+fn target_of(node: &v1::Node) -> ProcedureTarget {
+    ProcedureTarget {
+        node: node.id,
+        name: node.name.clone(),
+        wants_maintenance: !node.maintenance,
+        ..ProcedureTarget::default()
+    }
 }
 
 /// Returns a sentence that ends with a list, unless the list is empty.
@@ -140,7 +121,7 @@ fn listing(text: &str, items: impl IntoIterator<Item = String>) -> Option<String
 async fn reboot(metad: &ClusterRpc, node: &v1::Node, facts: &Facts) -> Result<Draft, Status> {
     let name = &node.name;
     let targets = vec![target_of(node)];
-    if let Some(cause) = survey::obstacle(metad, Kind::Reboot, &targets, facts).await? {
+    if let Some(cause) = survey::obstacle(metad, JobKind::Reboot, &targets, facts).await? {
         let fix = "correct that, or stop the affected guests and run systemctl reboot on the host";
         return Err(not_now(&format!("cannot reboot node {name} now"), &cause, fix));
     }
@@ -154,13 +135,13 @@ async fn reboot(metad: &ClusterRpc, node: &v1::Node, facts: &Facts) -> Result<Dr
     ];
     effects.extend(listing("Unless you migrate them first, the guests of these volumes stop", check.guests));
     effects.extend(listing("These volumes run on a single copy meanwhile", check.single_copy));
-    Ok((Procedure::new(Kind::Reboot, format!("node {name}"), targets), effects))
+    Ok((ProcedureStart::of_nodes(JobKind::Reboot, format!("node {name}"), targets), effects))
 }
 
 async fn shutdown(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
     let is_running = |node: &v1::Node| node.up || facts.host(node.id).is_some();
     let targets = Vec::from_iter(nodes.iter().filter(|node| is_running(node)).map(target_of));
-    let obstacle = survey::obstacle(metad, Kind::Shutdown, &targets, facts).await?;
+    let obstacle = survey::obstacle(metad, JobKind::Shutdown, &targets, facts).await?;
     if let Some(cause) = obstacle.or_else(|| targets.is_empty().then(|| "all nodes are down".into())) {
         let fix = "shut down all guests, unmap all volumes, and check blockctl node list";
         return Err(not_now("cannot shut down the cluster now", &cause, fix));
@@ -174,49 +155,53 @@ async fn shutdown(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Resu
     let hosts = nodes.iter().map(|node| node.name.clone()).chain(metads);
     let others = hosts.filter(|name| targets.iter().all(|target| target.name != *name));
     effects.extend(listing("These hosts run no blockd, so shut them down yourself afterwards", others));
-    Ok((Procedure::new(Kind::Shutdown, "cluster".into(), targets), effects))
+    Ok((ProcedureStart::of_nodes(JobKind::Shutdown, "cluster".into(), targets), effects))
 }
 
 async fn drill(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
     if let Some(cause) = &facts.illness {
         return Err(not_now("a fire drill needs a healthy cluster", cause, "blockctl status"));
     }
-    let mut procedure = Procedure::new(Kind::FireDrill, "cluster".into(), Vec::new());
+    let mut procedure = ProcedureStart::of_nodes(JobKind::FireDrill, "cluster".into(), Vec::new());
     let mut guests = Vec::new();
     let mut single_copy = Vec::new();
     for (index, node) in nodes.iter().enumerate() {
         let writer = nodes[(index + 1) % nodes.len()].id;
-        let target = Target { writer, claim: Claim::None, ..target_of(node) };
+        let target = ProcedureTarget { writer, wants_maintenance: false, ..target_of(node) };
         let obstacle = if writer == node.id {
             Some("it is the only node".to_owned())
         } else if node.drives.is_empty() || node.draining {
             Some("it accepts no replicas".to_owned())
         } else {
-            survey::obstacle(metad, Kind::FireDrill, std::slice::from_ref(&target), facts).await?
+            survey::obstacle(metad, JobKind::FireDrill, std::slice::from_ref(&target), facts).await?
         };
         if let Some(obstacle) = obstacle {
-            procedure.report.push(format!("{}: skipped, because {obstacle}", node.name));
+            procedure.progress.report.push(format!("{}: skipped, because {obstacle}", node.name));
             continue;
         }
         let check = survey::stop_check(metad, node.id).await?;
         guests.extend(check.guests);
         single_copy.extend(check.single_copy);
-        procedure.targets.push(target);
+        procedure.progress.targets.push(target);
     }
-    if procedure.targets.is_empty() {
+    if procedure.progress.targets.is_empty() {
         let fix = "correct that for at least one node, and run the command again";
-        return Err(not_now("a fire drill can interrupt no node now", &procedure.report.join("; "), fix));
+        return Err(not_now(
+            "a fire drill can interrupt no node now",
+            &procedure.progress.report.join("; "),
+            fix,
+        ));
     }
     let mut effects = vec![
         format!(
             "blockd crashes and restarts on one node after another: {}",
-            list(&names(&procedure.targets))
+            list(&names(&procedure.progress.targets))
         ),
         "Guests keep running. Their disks can pause for a few seconds at each crash".into(),
         "The drill writes only to scratch volumes, and deletes them afterwards".into(),
     ];
     effects.extend(listing("The guests of these volumes also reconnect once", guests));
     effects.extend(listing("These volumes run on a single copy during a crash", single_copy));
-    effects.extend_from_slice(&procedure.report);
+    effects.extend_from_slice(&procedure.progress.report);
     Ok((procedure, effects))
 }

@@ -1,22 +1,21 @@
 //! Lists the devices of any host, adds and replaces drives, and records which disk holds each drive.
 
+use super::calls::submit_start;
 use super::orders::{self, order};
-use super::store;
 use crate::access::gate;
+use crate::rpc::convert::refused;
 use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use api::error::refusal;
 use api::v1::{self, HostAction, HostOrder};
-use cluster::features::backups::records::Commit;
+use cluster::features::hosts::procedure::check_alone;
+use cluster::stored::{DriveIdentified, ProcedureStart};
 use errors::{ErrorCode, Failure};
 use proto::text::text_if;
 use proto::{DriveId, MountId};
-use schema::backups::Record;
-use schema::hardware::Hardware;
 use schema::placement::DEFAULT_POOL;
-use schema::procedure::{Kind, Procedure};
 use schema::{audit, rpc};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Status;
 
@@ -73,11 +72,10 @@ pub async fn replace(metad: ClusterRpc, request: v1::ReplaceDriveRequest) -> Res
     let v1::ReplaceDriveRequest { drive, path, serial, force } = request;
     let old = metad.members.call(rpc::ShowDrive, v1::ShowDriveRequest { drive }).await?;
     let id = DriveId(old.id);
-    let kind = Kind::Replace(old.id);
-    let note = metad
-        .driver
-        .read(move |state| store::check_alone(state, kind).map(|()| state.backups().hardware_note(id)));
-    let subject = format!("drive {id}{} on node {}", note.await??, old.node_name);
+    // The command checks this too, but only after the new device has been formatted.
+    let read = metad.driver.read(move |state| check_alone(state, Some(id)).map(|()| state.hardware_note(id)));
+    let note = read.await?.map_err(|error| refused(&error))?;
+    let target = format!("drive {id}{note} on node {}", old.node_name);
 
     // An earlier call may have been interrupted after it had added the device.
     let drives = metad.members.call(rpc::ListDrives, v1::ListDrivesRequest {}).await?.drives;
@@ -98,10 +96,10 @@ pub async fn replace(metad: ClusterRpc, request: v1::ReplaceDriveRequest) -> Res
         };
         add(metad.clone(), new).await?;
     }
-    store::insert(&metad, Procedure::new(kind, subject, Vec::new())).await
+    submit_start(&metad, ProcedureStart::of_drive(id, target)).await
 }
 
-/// Keeps the [`Hardware`] records current while this metad leads. Never returns.
+/// Keeps the stored models and serial numbers current while this metad leads. Never returns.
 pub async fn follow_hardware(metad: ClusterRpc) {
     let mut asked = BTreeMap::new();
     loop {
@@ -117,17 +115,10 @@ async fn record_hardware(metad: &ClusterRpc, asked: &mut BTreeMap<DriveId, Mount
     let read = metad.driver.read(|state| {
         let up =
             state.drives().iter().filter(|(id, _)| state.is_whole_drive(**id) && !state.drive_down(**id));
-        let up = up.filter_map(|(id, row)| {
-            Some((*id, row.node, *row.mounts.last()?, state.backups().hardware(*id)))
-        });
-        let existing = BTreeSet::from_iter(state.drives().keys().map(DriveId::to_string));
-        let removed = state.backups().named::<Hardware>().filter(|(name, _)| !existing.contains(*name));
-        let writes: BTreeMap<String, Option<String>> =
-            removed.map(|(name, _)| (Hardware::key(name), None)).collect();
-        (Vec::from_iter(up), writes)
+        let up = up.filter_map(|(id, row)| Some((*id, row.node, *row.mounts.last()?, state.hardware(*id))));
+        Vec::from_iter(up)
     });
-    let (drives, mut writes) = read.await?;
-    for (id, node, mount, known) in drives {
+    for (id, node, mount, known) in read.await? {
         if asked.get(&id) == Some(&mount) {
             continue;
         }
@@ -142,11 +133,9 @@ async fn record_hardware(metad: &ClusterRpc, asked: &mut BTreeMap<DriveId, Mount
                     text.chars().filter(|character| !character.is_control()).take(HARDWARE_TEXT_MAX),
                 )
             });
-            writes.insert(Hardware::key(&id.to_string()), Some(Hardware { model, serial }.encode()));
+            let op = DriveIdentified { drive: id, hardware: v1::DriveHardware { model, serial } };
+            metad.members.submit(&[], op.into()).await?;
         }
-    }
-    if !writes.is_empty() {
-        store::write(metad, Commit { writes, ..Commit::default() }).await?;
     }
     Ok(())
 }

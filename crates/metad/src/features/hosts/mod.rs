@@ -1,11 +1,11 @@
-//! The leader's work on the nodes' hosts. [`schema::procedure`] makes the decisions.
+//! The leader's work on the nodes' hosts. [`cluster::features::hosts::procedure`] makes the decisions.
 //!
-//! - [`calls`] plans, starts and cancels a reboot, a shutdown or a fire drill.
+//! - [`calls`] plans and starts a reboot, a shutdown or a fire drill.
 //! - [`drives`] lists devices, adds and replaces drives, and records their hardware.
 //! - [`pools`] computes the capacity of each pool.
 //! - [`runner`] advances the stored procedures.
 //! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
-//! - `survey` observes the cluster, `orders` talks to the nodes, and `store` writes the records.
+//! - `survey` observes the cluster, and `orders` talks to the nodes.
 
 pub mod calls;
 mod drive_growth;
@@ -14,7 +14,6 @@ pub mod examinations;
 mod orders;
 pub mod pools;
 pub mod runner;
-mod store;
 mod survey;
 
 use crate::rpc::routes::Routes;
@@ -29,5 +28,4 @@ pub fn register(routes: &mut Routes) {
     routes.unary(rpc::ListPools, pools::list);
     routes.unary(rpc::PlanProcedure, calls::plan);
     routes.unary(rpc::StartProcedure, calls::start);
-    routes.unary(rpc::CancelJob, calls::cancel);
 }

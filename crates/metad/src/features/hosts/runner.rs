@@ -1,16 +1,17 @@
 //! Advances the stored procedures while this metad leads.
 
 use super::orders::{self, order};
-use super::{store, survey};
+use super::survey;
 use crate::rpc::execute::ClusterRpc;
-use api::v1::{self, EventKind, HostAction, HostOrder};
-use errors::Failure;
-use proto::DriveId;
+use api::v1::{self, HostAction, HostOrder, JobKind};
+use cluster::features::hosts::procedure::{self, Action, Facts, OldDrive, Procedure};
+use cluster::stored::ProcedureTarget;
+use errors::{ErrorCode, Failure};
+use proto::JobId;
 use proto::limits::DRILL_VOLUME_SIZE;
 use proto::text::{count, text_if};
-use schema::backups::Stored;
 use schema::placement::DEFAULT_POOL;
-use schema::procedure::{Action, Facts, Kind, OldDrive, Procedure, Stage, Target};
+use schema::rows::ProcedureStage as Stage;
 use schema::rpc;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,22 +38,23 @@ impl Default for Attempt {
 
 /// Runs until the driver stops.
 pub async fn run(metad: ClusterRpc) {
-    let mut attempts: BTreeMap<u64, Attempt> = BTreeMap::new();
+    let mut attempts: BTreeMap<JobId, Attempt> = BTreeMap::new();
     loop {
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         let mut running = Vec::new();
         if metad.leadership.check().is_ok() {
-            let Ok(all) = metad.driver.read(|state| state.backups().all::<Procedure>()).await else { return };
-            running.extend(all.into_iter().filter(|stored| stored.value.is_running()));
+            let read = metad.driver.read(|state| Vec::from_iter(procedure::running(state)));
+            let Ok(procedures) = read.await else { return };
+            running = procedures;
         }
         // Time without a quorum, as after a shutdown, does not count towards the limit of a stage.
         if running.is_empty() || metad.leadership.confirm().await.is_err() {
             attempts.clear();
             continue;
         }
-        for stored in running {
-            let attempt = attempts.entry(stored.value.id).or_default();
-            if let Err(status) = advance(&metad, stored, attempt).await {
+        for procedure in running {
+            let attempt = attempts.entry(procedure.job.id).or_default();
+            if let Err(status) = advance(&metad, procedure, attempt).await {
                 attempt.error = describe(&status);
             }
         }
@@ -64,26 +66,25 @@ fn describe(status: &Status) -> String {
         .map_or_else(|| status.message().into(), |detail| Failure::from(detail).summary())
 }
 
-async fn advance(metad: &ClusterRpc, stored: Stored<Procedure>, attempt: &mut Attempt) -> Result<(), Status> {
-    let mut procedure = stored.value.clone();
+fn is_conflict(status: &Status) -> bool {
+    api::error::detail(status).is_some_and(|detail| detail.error_code() == ErrorCode::RECORD_CHANGED)
+}
+
+async fn advance(metad: &ClusterRpc, mut procedure: Procedure, attempt: &mut Attempt) -> Result<(), Status> {
+    let stored = procedure.progress.clone();
     let age = attempt.since.elapsed();
     let facts = gather(metad, &procedure, attempt).await?;
     let facts = Facts { age, error: attempt.error.clone(), ..facts };
     let action = procedure.step(&facts);
-    if procedure.stage != stored.value.stage {
+    if procedure.stage() != stored.stage() {
         *attempt = Attempt::default();
     }
-    if procedure != stored.value {
-        let mut event = None;
-        if !procedure.is_running() {
-            procedure.ended_ms = metad.driver.read_with_time(|_, now_ms| now_ms).await?;
-            let job = procedure.job();
-            let reason = text_if(!job.problem.is_empty(), format!("; {}", job.problem));
-            event = Some((EventKind::ProcedureEnded, format!("has ended: {}{reason}", job.state())));
-        }
-        // The commit fails after a cancellation or a change of leader, so neither is followed by a stop.
-        if !store::write(metad, store::commit(&procedure, stored.version, event)).await? {
-            return Ok(());
+    if procedure.progress != stored {
+        // The command fails after a cancellation or a change of leader, so neither is followed by a stop.
+        match metad.members.submit(&[], procedure.to_command().into()).await {
+            Ok(_) => {}
+            Err(status) if is_conflict(&status) => return Ok(()),
+            Err(status) => return Err(status),
         }
     }
     match action {
@@ -93,20 +94,22 @@ async fn advance(metad: &ClusterRpc, stored: Stored<Procedure>, attempt: &mut At
 }
 
 async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt) -> Result<Facts, Status> {
-    if let Kind::Replace(drive) = procedure.kind {
+    if let Some(drive) = procedure.work.drive {
         let read = metad.driver.read(move |state| {
-            let is_draining = state.drives().get(&DriveId(drive))?.retired;
-            let replicas = state.slices_of(DriveId(drive)).map(|slice| state.replicas_on(slice)).sum();
+            let is_draining = state.drives().get(&drive)?.retired;
+            let replicas = state.slices_of(drive).map(|slice| state.replicas_on(slice)).sum();
             Some(OldDrive { is_draining, replicas })
         });
         return Ok(Facts { old_drive: read.await?, ..Facts::default() });
     }
     let targets = procedure.current();
     let mut probed = Vec::from_iter(targets.iter().map(|target| target.node));
-    probed.extend(targets.iter().filter(|_| procedure.kind == Kind::FireDrill).map(|target| target.writer));
+    probed.extend(
+        targets.iter().filter(|_| procedure.kind() == JobKind::FireDrill).map(|target| target.writer),
+    );
     // The next round of a fire drill expires by the clock of its own node.
-    if procedure.stage == Stage::Stop {
-        probed.extend(procedure.targets.iter().skip(procedure.round).map(|target| target.node));
+    if procedure.stage() == Stage::Stop {
+        probed.extend(procedure.progress.targets.iter().skip(procedure.round()).map(|target| target.node));
         probed.sort_unstable();
         probed.dedup();
     }
@@ -121,7 +124,7 @@ async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt
     });
     let holders = read.await?;
     facts.has_scratch = holders.is_some();
-    match (procedure.stage, targets.first()) {
+    match (procedure.stage(), targets.first()) {
         // Such a crash would prove nothing.
         (Stage::Stop, Some(target))
             if holders.as_ref().is_some_and(|nodes| !nodes.contains(&target.node)) =>
@@ -129,7 +132,7 @@ async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt
             facts.obstacle = Some("it has received no replica of the scratch volume".into());
         }
         (Stage::Stop, _) => {
-            let obstacle = survey::obstacle(metad, procedure.kind, targets, &facts).await;
+            let obstacle = survey::obstacle(metad, procedure.kind(), targets, &facts).await;
             facts.obstacle = obstacle.unwrap_or_else(|status| Some(describe(&status)));
         }
         (Stage::ReadBack | Stage::Compare, Some(target)) => {
@@ -147,11 +150,11 @@ async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt
 async fn prove(
     metad: &ClusterRpc,
     procedure: &Procedure,
-    target: &Target,
+    target: &ProcedureTarget,
     attempt: &mut Attempt,
 ) -> Result<Option<Result<(), String>>, Status> {
     let name = procedure.scratch();
-    let damage = if procedure.stage == Stage::ReadBack {
+    let damage = if procedure.stage() == Stage::ReadBack {
         let read = HostOrder { volume: name, writes: target.writes, ..order(HostAction::ReadBack) };
         let lost = orders::send(metad, target.node, read).await?.lost_writes;
         (lost > 0).then(|| format!("{lost} of {} acknowledged writes are missing or wrong", target.writes))
@@ -219,14 +222,14 @@ async fn perform(
 
 /// Sends all orders at once, because one of them may stop this metad's host.
 async fn stop(metad: &ClusterRpc, procedure: &Procedure, facts: &Facts) -> Result<(), Status> {
-    let action = match procedure.kind {
-        Kind::Reboot => HostAction::Reboot,
-        Kind::Shutdown => HostAction::PowerOff,
-        Kind::FireDrill => HostAction::Crash,
-        Kind::Replace(_) => return Ok(()),
+    let action = match procedure.kind() {
+        JobKind::Reboot => HostAction::Reboot,
+        JobKind::Shutdown => HostAction::PowerOff,
+        JobKind::FireDrill => HostAction::Crash,
+        _ => return Ok(()),
     };
     let mut sent = JoinSet::new();
-    for &Target { node, .. } in procedure.current() {
+    for &ProcedureTarget { node, .. } in procedure.current() {
         let metad = metad.clone();
         let order = HostOrder { basis: facts.host(node).cloned(), ..order(action) };
         sent.spawn(async move { orders::send(&metad, node, order).await.map(drop) });

@@ -2,10 +2,11 @@
 
 use super::orders::{self, order};
 use crate::rpc::execute::ClusterRpc;
-use api::v1::{self, HostAction, HostOrder};
+use api::v1::{self, HostAction, HostOrder, JobKind};
+use cluster::features::hosts::procedure::{Facts, NodeFacts};
+use cluster::stored::ProcedureTarget;
 use proto::NodeId;
 use proto::text::{abbreviate, count, drive_id};
-use schema::procedure::{Facts, Kind, NodeFacts, Target};
 use schema::rpc;
 use tonic::Status;
 
@@ -82,16 +83,16 @@ pub async fn stop_check(metad: &ClusterRpc, node: u32) -> Result<v1::StopCheck, 
 /// Returns why the targets must not stop now, as a clause that can follow "because".
 pub async fn obstacle(
     metad: &ClusterRpc,
-    kind: Kind,
-    targets: &[Target],
+    kind: JobKind,
+    targets: &[ProcedureTarget],
     facts: &Facts,
 ) -> Result<Option<String>, Status> {
-    for Target { node, name, .. } in targets {
+    for ProcedureTarget { node, name, .. } in targets {
         let local = match facts.host(*node) {
             None => Some(format!("node {name} does not respond")),
             Some(host) if host.is_stopping => Some(format!("node {name} is already stopping")),
-            Some(host) if kind == Kind::FireDrill => host.crash_obstacle.clone(),
-            Some(host) if kind == Kind::Reboot && host.has_power_control => host.reboot_obstacle.clone(),
+            Some(host) if kind == JobKind::FireDrill => host.crash_obstacle.clone(),
+            Some(host) if kind == JobKind::Reboot && host.has_power_control => host.reboot_obstacle.clone(),
             Some(host) => {
                 (!host.has_power_control).then(|| format!("blockd-power.socket is not active on node {name}"))
             }
@@ -99,7 +100,7 @@ pub async fn obstacle(
         if local.is_some() {
             return Ok(local);
         }
-        if kind == Kind::Shutdown {
+        if kind == JobKind::Shutdown {
             continue;
         }
         let check = stop_check(metad, *node).await?;
@@ -110,7 +111,7 @@ pub async fn obstacle(
             }));
         }
     }
-    if kind != Kind::Shutdown {
+    if kind != JobKind::Shutdown {
         return Ok(None);
     }
     let volumes = metad.members.call(rpc::ListVolumes, v1::ListVolumesRequest {}).await?.volumes;

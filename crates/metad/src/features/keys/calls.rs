@@ -8,7 +8,8 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
 use api::v1;
-use cluster::features::keys::{KeyOp, key_views, needing, wrapped_keys};
+use cluster::features::keys::{key_views, needing, wrapped_keys};
+use cluster::stored::{KeyErase, KeysImport, KeysRewrap};
 use cluster::{MetaState, Op};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaResponse};
@@ -94,12 +95,12 @@ async fn read_keys<T: Send + 'static>(metad: &ClusterRpc, read: fn(&MetaState) -
 async fn rewrap(
     metad: &ClusterRpc,
     wrapped: &[WrappedKey],
-    op: fn(Vec<WrappedKey>) -> KeyOp,
+    op: fn(Vec<WrappedKey>) -> Op,
 ) -> Result<(), Status> {
     for batch in wrapped.chunks(KEYS_PER_COMMAND).map(<[_]>::to_vec) {
         let keys = metad.members.keys.with(move |file| file.wrap(&file.unwrap(&batch)?)).await;
         let keys = keys.map_err(|cause| unavailable(&cause))?;
-        metad.members.submit(&[], Op::Keys(op(keys))).await?;
+        metad.members.submit(&[], op(keys)).await?;
     }
     Ok(())
 }
@@ -128,7 +129,7 @@ async fn rotate(metad: ClusterRpc, request: v1::RotateKeysRequest) -> Result<v1:
         read_keys(&metad, |state| Vec::from_iter(wrapped_keys(state).values().cloned())).await?;
     // A key service at another address can have a different key of the same name, so its keys are always wrapped again.
     outdated.retain(|key| key.wrapping_key != wrapping_key || wrapping_key.starts_with("vault:"));
-    rewrap(&metad, &outdated, KeyOp::Rewrap).await?;
+    rewrap(&metad, &outdated, |keys| KeysRewrap { keys }.into()).await?;
     outdated.retain(|key| key.wrapping_key != wrapping_key);
     let rewrapped = outdated.len() as u64;
     let replaced =
@@ -155,13 +156,13 @@ async fn import(metad: ClusterRpc, request: v1::KeyExport) -> Result<v1::KeysImp
     })?;
     let stored = read_keys(&metad, |state| BTreeSet::from_iter(wrapped_keys(state).keys().copied())).await?;
     check_distributed(&metad.members).await?;
-    rewrap(&metad, &wrapped, KeyOp::Import).await?;
+    rewrap(&metad, &wrapped, |keys| KeysImport { keys }.into()).await?;
     let added = wrapped.iter().filter(|key| !stored.contains(&key.id)).count() as u64;
     Ok(v1::KeysImported { keys: wrapped.len() as u64, added })
 }
 
 async fn erase(metad: ClusterRpc, request: v1::EraseKeyRequest) -> Result<v1::Done, Status> {
     let key = request.id.parse().map_err(Status::invalid_argument)?;
-    metad.members.submit(&request.request_id, Op::Keys(KeyOp::Erase(key))).await?;
+    metad.members.submit(&request.request_id, KeyErase { key }.into()).await?;
     Ok(v1::Done {})
 }

@@ -6,6 +6,7 @@
 use crate::rpc::members::Members;
 use cluster::MetaState;
 use cluster::features::projects::growth_ceiling;
+use cluster::stored::Volume;
 use proto::VolumeId;
 use proto::limits::{VOLUME_SIZE_MAX, VOLUME_SIZE_STEP};
 use schema::{rpc, v1};
@@ -37,7 +38,7 @@ fn is_full(bytes: u64, size: u64) -> bool {
 }
 
 fn candidates(state: &MetaState, space: &crate::monitoring::Space) -> Vec<Candidate> {
-    let candidate = |(volume, row): (&VolumeId, &cluster::Volume)| {
+    let candidate = |(volume, row): (&VolumeId, &Volume)| {
         let ceiling =
             growth_ceiling(state, *volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;
         let size = state.branches()[&row.branch].geometry.size;

@@ -4,6 +4,7 @@ use crate::driver::{Driver, ShuttingDown};
 use api::v1::SpaceReport;
 use cluster::MetaState;
 use cluster::features::volumes::gives_way;
+use cluster::stored::Branch;
 use proto::{BranchId, DriveId, Map, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,7 +56,7 @@ impl Reported {
     }
 
     /// Estimates the bytes of one copy of the branch, as the mean size of the replicas times its chunks.
-    fn one_copy(&self, branch: &cluster::Branch) -> Option<u64> {
+    fn one_copy(&self, branch: &Branch) -> Option<u64> {
         let bytes = u128::from(self.bytes) * u128::from(branch.geometry.chunks());
         u64::try_from(bytes.checked_div(self.replicas.into())?).ok()
     }

@@ -41,7 +41,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (OPERATORS, "ApplyConfig"),
     (CREATORS, "ReportHost"),
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
-    ("root metad", "ListRecords CommitRecords SubmitWork DeleteByRule"),
+    ("root metad", "ReadBackupState ListBackupRows CommitBackupRows SubmitWork DeleteByRule"),
     (VIEWERS, "ListBackups ShowCoverage"),
     (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
     (CLUSTER_VIEWERS, "ListBackupPolicies ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
@@ -53,7 +53,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (ADMINS, "DeleteBackupPolicy RunBackupPolicy AddStandbys SyncStandbys PromoteStandbys"),
     (ADMINS, "RemoveStandbys SetTier UnsetTier MoveToTier SetLifecycleRule"),
     (ADMINS, "EnableLifecycleRule DeleteLifecycleRule RunLifecycle SetCache ClearCache"),
-    (ADMINS, "DiscardRecord ShowReview ResumeCluster ReleaseFromBackups"),
+    (ADMINS, "ShowReview ResumeCluster ReleaseFromBackups"),
     // A job that does not exist is in no project. The end-to-end test has one that does.
     (CLUSTER_VIEWERS, "ShowJob WatchJob"),
     (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
@@ -415,7 +415,7 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     let lines = Vec::from_iter(log.records.iter().map(line));
     for expected in [
         "anonymous 127.0.0.1 EnrollmentService/Enroll m2 ok",
-        "token/admin@m2 192.0.2.7 SetAlertTarget secret/alert/chat ok",
+        "token/admin@m2 192.0.2.7 SetAlertTarget alert/chat ok",
         "user/ann 127.0.0.1 DeleteUser user/missing E1007",
         "anonymous 127.0.0.1 Backup  denied",
     ] {

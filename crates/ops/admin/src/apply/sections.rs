@@ -9,8 +9,8 @@ use super::state::{State, is_named, pool_of};
 use crate::values::{self, parse_age, parse_price, parse_selector};
 use api::v1::{self, ConfigKind as Kind};
 use proto::text::{count, format_ms};
-use schema::tiers::cache::Settings;
-use schema::tiers::{Action, Rule, Tier};
+use schema::rows::ReadCache;
+use schema::tiers::{Action, Tier};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_saphyr::Spanned;
@@ -246,7 +246,7 @@ pub fn check(file: &File, state: &State) -> Result<(), Problem> {
     }
     check_tiers(file, state, &mut refused)?;
     if let Some(cache) = &file.cache {
-        cache.flatten(&state.cache, &mut refused);
+        cache.flatten(&state.cache_config(), &mut refused);
     }
     file.lifecycle.iter().for_each(|lifecycle| check_rules(lifecycle, file, state, &mut refused));
     let Refused(mut keys) = refused;
@@ -372,13 +372,12 @@ pub fn plan(planner: &mut Planner<'_>, file: &File) -> Result<(), Problem> {
         let rule = entry.to_rule(name, enabled)?;
         let old = planner.state.rules.get(&**name);
         if old != Some(&rule) {
-            let consent = if rule.enabled && rule.action == Action::Delete {
+            let consent = if rule.enabled && rule.effect() == Some(Action::Delete) {
                 Consent::Confirmation
             } else {
                 Consent::None
             };
-            let request =
-                v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: Vec::new() };
+            let request = v1::SetLifecycleRuleRequest { rule: Some(rule.clone()), request_id: Vec::new() };
             let step = Step::new(Kind::Rule, name, vec![rule.describe()], Request::Rule(request));
             planner.push(Step { consent, is_new: old.is_none(), ..step });
         }
@@ -427,7 +426,7 @@ fn plan_tier(
 }
 
 fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
-    let old = planner.state.cache.clone();
+    let old = planner.state.cache_config();
     let cache = cache.flatten(&old, &mut Refused::default());
     let mut name = Text::new("settings");
     name.line = [&cache.size, &cache.max_entries, &cache.ttl, &cache.read_ahead]
@@ -449,10 +448,10 @@ fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
         }
         (_, Some(size)) => size,
         (Some(false), None) => 0,
-        (Some(true), None) if old.max_bytes == 0 => Settings::default().max_bytes,
+        (Some(true), None) if old.max_bytes == 0 => ReadCache::initial().config.max_bytes,
         (_, None) => old.max_bytes,
     };
-    let new = Settings {
+    let new = v1::CacheConfig {
         max_bytes,
         max_entries: parse(cache.max_entries.as_ref(), str::parse::<u64>)?.unwrap_or(old.max_entries),
         ttl_ms: parse(cache.ttl.as_ref(), values::duration)?.map_or(old.ttl_ms, values::millis),
@@ -463,12 +462,11 @@ fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
             .as_ref()
             .and_then(|redis| redis.hosts.clone())
             .unwrap_or_else(|| old.redis_hosts.clone()),
-        ..old.clone()
     };
     new.validate().map_err(|problem| name.invalid(format!("cache: {problem}")))?;
     let details = differences(Some(&Cache::of(&old)), &Cache::of(&new));
     if !details.is_empty() {
-        planner.push(Step::new(Kind::Cache, &name, details, Request::Cache(new.to_api().into())));
+        planner.push(Step::new(Kind::Cache, &name, details, Request::Cache(new.into())));
     }
     Ok(())
 }
@@ -496,7 +494,7 @@ impl TierEntry {
 impl Cache {
     /// Returns the section with the settings under `policy` and `backend` in their usual places. Adds the keys that
     /// cannot be honoured to `refused`.
-    fn flatten(&self, old: &Settings, refused: &mut Refused) -> Cache {
+    fn flatten(&self, old: &v1::CacheConfig, refused: &mut Refused) -> Cache {
         self.refuse("cache", refused);
         self.redis.iter().for_each(|redis| redis.refuse("cache.redis", refused));
         let mut flat = self.clone();
@@ -548,7 +546,7 @@ impl Cache {
         Cache { redis: Some(Redis { hosts, ..Redis::default() }), ..flat }
     }
 
-    fn of(settings: &Settings) -> Cache {
+    fn of(settings: &v1::CacheConfig) -> Cache {
         let hosts = Some(settings.redis_hosts.clone());
         Cache {
             size: Some(amount_text(settings.max_bytes)),
@@ -563,7 +561,7 @@ impl Cache {
 }
 
 impl RuleEntry {
-    fn to_rule(&self, name: &Text, enabled: Option<bool>) -> Result<Rule, Problem> {
+    fn to_rule(&self, name: &Text, enabled: Option<bool>) -> Result<v1::LifecycleRule, Problem> {
         let action = self.action.as_ref().map(|action| action.to_lowercase().replace('_', ""));
         let action = match (action.as_deref(), parse(self.tier.as_ref(), str::parse::<Tier>)?) {
             (Some("move" | "movetier"), Some(tier)) => Action::Move(tier),
@@ -573,31 +571,34 @@ impl RuleEntry {
                     .invalid(format!("rule {name} needs `action: move` with a tier, or `action: delete`")));
             }
         };
-        let rule = Rule {
+        let from = parse(self.from.as_ref(), str::parse::<Tier>)?;
+        let rule = v1::LifecycleRule {
+            name: name.to_string(),
             enabled: self.enabled.or(enabled).unwrap_or(true),
             snapshots: self.snapshots.unwrap_or(false),
             pattern: self.pattern.as_ref().map(Text::to_string),
             selector: parse(self.selector.as_ref(), parse_selector)?,
-            from: parse(self.from.as_ref(), str::parse::<Tier>)?,
+            from: from.map(Tier::to_api).unwrap_or_default().into(),
             min_age_ms: parse(self.age.as_ref(), parse_age)?.map(values::millis),
             min_bytes: self.size.as_ref().map(Text::size).transpose()?,
             max_accesses_per_day: parse(self.accesses_per_day.as_ref(), str::parse::<f64>)?,
-            action,
-            changed_ms: 0,
+            action: action.to_api().into(),
         };
         rule.validate().map_err(|problem| name.invalid(format!("rule {name}: {problem}")))?;
         Ok(rule)
     }
 
-    fn of((name, rule): (String, Rule)) -> RuleEntry {
-        let tier = if let Action::Move(tier) = rule.action { Some(Text::new(tier.as_str())) } else { None };
+    fn of(rule: v1::LifecycleRule) -> RuleEntry {
+        let from = rule.source_tier();
+        let tier =
+            if let Some(Action::Move(tier)) = rule.effect() { Some(Text::new(tier.as_str())) } else { None };
         RuleEntry {
-            name: Some(Text::new(name)),
+            name: Some(Text::new(rule.name)),
             enabled: (!rule.enabled).then_some(false),
             snapshots: rule.snapshots.then_some(true),
             pattern: rule.pattern.map(Text::new),
             selector: rule.selector.map(Text::new),
-            from: rule.from.map(|tier| Text::new(tier.as_str())),
+            from: from.map(|tier| Text::new(tier.as_str())),
             age: rule.min_age_ms.map(format_ms).map(Text::new),
             size: rule.min_bytes.map(amount_text),
             accesses_per_day: rule.max_accesses_per_day.map(|rate| Text::new(rate.to_string())),
@@ -612,10 +613,10 @@ impl RuleEntry {
 pub fn export(state: &State) -> File {
     let entry = |tier: Tier| Some((Text::new(tier.as_str()), TierEntry::of(tier, state.tiers.get(&tier)?)));
     let tiers = BTreeMap::from_iter(Tier::ALL.into_iter().filter_map(entry));
-    let rules = Vec::from_iter(state.rules.clone().into_iter().map(RuleEntry::of));
+    let rules = Vec::from_iter(state.rules.values().cloned().map(RuleEntry::of));
     File {
         storage: (!tiers.is_empty()).then(|| Storage { tiers: Some(tiers), ..Storage::default() }),
-        cache: (state.cache != Settings::default()).then(|| Cache::of(&state.cache)),
+        cache: state.cache.as_ref().filter(|config| **config != ReadCache::initial().config).map(Cache::of),
         lifecycle: (!rules.is_empty()).then_some(Lifecycle { enabled: None, rules }),
         ..File::default()
     }
@@ -666,21 +667,19 @@ lifecycle:
                     };
                     state.tiers.insert(Tier::from_api(set.tier()).unwrap(), tier);
                 }
-                Request::Rule(set) => state
-                    .rules
-                    .extend(set.rule.map(|rule| (rule.name.clone(), Rule::from_api(&rule).unwrap()))),
+                Request::Rule(set) => state.rules.extend(set.rule.map(|rule| (rule.name.clone(), rule))),
                 Request::Cache(set) => {
-                    state.cache = Settings {
+                    state.cache = Some(v1::CacheConfig {
                         max_bytes: set.max_bytes(),
                         compress: set.compress(),
                         redis_hosts: set.redis_hosts,
-                        ..Settings::default()
-                    }
+                        ..ReadCache::initial().config
+                    });
                 }
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(state.cache.redis_hosts, ["redis-0:6379"]);
+        assert_eq!(state.cache_config().redis_hosts, ["redis-0:6379"]);
         let exported = export(&state).to_yaml();
         assert!(
             steps(YAML, &state).unwrap().is_empty() && steps(&exported, &state).unwrap().is_empty(),

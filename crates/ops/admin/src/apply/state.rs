@@ -5,9 +5,9 @@ use crate::Result;
 use api::v1;
 use client::control::{Control, Rpc};
 use errors::{Failure, exit};
-use schema::properties::{Owner, Property};
-use schema::tiers::cache::Settings;
-use schema::tiers::{Rule, Tier};
+use schema::properties::Property;
+use schema::rows::{Owner, ReadCache};
+use schema::tiers::Tier;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const DEFAULT_POOL: &str = "default";
@@ -34,8 +34,9 @@ pub struct State {
     pub volumes: BTreeMap<String, VolumeState>,
     pub repositories: BTreeSet<String>,
     pub tiers: BTreeMap<Tier, v1::Tier>,
-    pub rules: BTreeMap<String, Rule>,
-    pub cache: Settings,
+    pub rules: BTreeMap<String, v1::LifecycleRule>,
+    /// `None` if it was not fetched.
+    pub cache: Option<v1::CacheConfig>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -83,6 +84,11 @@ fn by_name(definitions: Vec<v1::Definition>) -> BTreeMap<String, Values> {
 }
 
 impl State {
+    /// Returns the settings of the read cache, or those of a new cluster if they were not fetched.
+    pub fn cache_config(&self) -> v1::CacheConfig {
+        self.cache.clone().unwrap_or_else(|| ReadCache::initial().config)
+    }
+
     /// Fetches the state that `file` is compared with, or all of it. A role in one project cannot list the drives,
     /// so in the second case they are then left out.
     pub async fn fetch(control: &Control, file: Option<&File>) -> Result<State> {
@@ -134,8 +140,9 @@ async fn fetch_sections(control: &Control, state: &mut State) -> Result<()> {
     let tiers = control.call(v1::ListRequest {}, Rpc::list_tiers).await?.tiers;
     state.tiers = tiers.into_iter().filter_map(|tier| Some((Tier::from_api(tier.tier())?, tier))).collect();
     let rules = control.call(v1::ListRequest {}, Rpc::list_lifecycle_rules).await?.rules;
-    state.rules = rules.iter().filter_map(|rule| Some((rule.name.clone(), Rule::from_api(rule)?))).collect();
-    state.cache = Settings::from_api(control.call(v1::ListRequest {}, Rpc::show_cache).await?);
+    let known = rules.into_iter().filter(|rule| rule.effect().is_some());
+    state.rules = known.map(|rule| (rule.name.clone(), rule)).collect();
+    state.cache = Some(control.call(v1::ListRequest {}, Rpc::show_cache).await?);
     Ok(())
 }
 

@@ -23,8 +23,7 @@ function errorOf({ job, state, reason, failure: detail }) {
 
 /** @param {Api.Job} job */
 function describe(job) {
-  // The schema does not describe the form of a result. That of a procedure has a report.
-  const report = /** @type {{ report?: string[] }} */ (job.result)?.report ?? [];
+  const report = job.result && 'report' in job.result ? job.result.report : [];
   return [
     h('p', badge(job.state), ' ', !report.includes(job.message) && format.sentence(job.message)),
     isRunning(job) && job.total_bytes > 0 && bar(job.done_bytes / job.total_bytes),

@@ -1,6 +1,6 @@
 //! Verifies passwords, codes and the responses of an OpenID Connect provider. `docs/guides/users.md` describes the result.
 //!
-//! The leader and the dashboards both use these parts. [`schema::access::login`] has the stored state.
+//! The leader and the dashboards both use these parts. [`schema::rows::Account`] is the stored form of a login.
 
 pub mod oidc;
 pub mod passwords;

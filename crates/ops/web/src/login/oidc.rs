@@ -8,7 +8,7 @@ use api::pki::Fingerprint;
 use api::v1::LogInWithOidcRequest;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use errors::{ErrorCode, Failure};
-use schema::access::login::Provider;
+use schema::rows::Provider;
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
@@ -194,7 +194,7 @@ impl Flow {
         let Endpoints { token_endpoint: url, token_endpoint_auth_methods_supported: methods, .. } =
             &self.endpoints;
         let id = self.provider.client_id.as_str();
-        let secret = self.provider.client_secret.0.as_str();
+        let secret = self.provider.client_secret.as_str();
         let mut form = vec![
             ("grant_type", "authorization_code"),
             ("code", code),

@@ -8,7 +8,9 @@ use api::v1::LogInRequest;
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
 use errors::{ErrorCode, Failure};
 use schema::access::AccessRefusal;
-use schema::access::login::{Account, Hidden, Method, Stamp};
+use schema::access::login::Stamp;
+use schema::rows::credential::Method;
+use schema::rows::{Account, Password};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -76,7 +78,7 @@ impl Verifier {
     ///
     /// # Errors
     /// Fails if the password is too weak, or if metad is busy.
-    pub async fn hash(&self, password: String) -> Result<Hidden, Failure> {
+    pub async fn hash(&self, password: String) -> Result<String, Failure> {
         let distinct = std::collections::BTreeSet::from_iter(password.chars()).len();
         if !(12..=256).contains(&password.chars().count()) || distinct < 5 {
             return Err(Failure::new(ErrorCode::WEAK_PASSWORD, "this password cannot be used")
@@ -96,11 +98,11 @@ impl Verifier {
 }
 
 /// The library's defaults are OWASP's recommendation: 19 MiB and two passes. It fails only for lack of memory.
-fn hash(password: &str) -> Result<Hidden, Failure> {
+fn hash(password: &str) -> Result<String, Failure> {
     let hash: argon2::PasswordHash = Argon2::default()
         .hash_password_with_salt(password.as_bytes(), &random()[..16])
         .map_err(|_| busy())?;
-    Ok(Hidden(hash.to_string()))
+    Ok(hash.to_string())
 }
 
 impl State {
@@ -113,15 +115,16 @@ impl State {
     ) -> Result<(Stamp, Option<u64>), Failure> {
         let LogInRequest { name, password, code, address, .. } = request;
         let wrong = || AccessRefusal::BadLogin.failure();
-        let stamp = account.map(|account| account.stamp).unwrap_or_default();
+        let account = account.filter(|account| account.valid_stamp().is_some());
+        let stamp = account.and_then(Account::valid_stamp).unwrap_or_default();
         let is_familiar =
             self.histories.get(&stamp).is_some_and(|history| history.familiar.contains(address));
         let place = if is_familiar { address.as_str() } else { "" };
         // The stamp is part of the key, so that a reset of the password also lifts the limit.
         let key = schema::audit::hash(&[hex::encode(stamp).as_str(), place, name.as_str()]);
         self.guesses.charge(key, now)?;
-        let Some(Method::Password { hash: Hidden(stored), totp: factor }) =
-            account.map(|account| &account.method)
+        let Some(Method::Password(Password { hash: stored, totp: factor })) =
+            account.and_then(Account::method)
         else {
             std::hint::black_box(hash(password)?);
             return Err(wrong());
@@ -130,9 +133,8 @@ impl State {
         let history = self.histories.entry(stamp).or_default();
         if let Some(factor) = factor {
             let used = history.last_step.max(factor.last_step);
-            history.last_step = totp::step_of(&factor.secret.0, code, wall_ms)
-                .filter(|step| *step > used)
-                .ok_or_else(wrong)?;
+            history.last_step =
+                totp::step_of(&factor.secret, code, wall_ms).filter(|step| *step > used).ok_or_else(wrong)?;
         }
         if !is_familiar {
             history.familiar.push_front(address.clone());
@@ -151,8 +153,8 @@ mod tests {
     async fn guesses_from_many_addresses_share_one_limit_that_spares_a_familiar_address() {
         let verifier = Verifier::default();
         let hash = verifier.hash("the right password".into()).await.unwrap();
-        assert!(hash.0.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"));
-        let account = Account { stamp: [1; 32], method: Method::Password { hash, totp: None } };
+        assert!(hash.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"));
+        let account = Account::new(&[1; 32], Method::Password(Password { hash, totp: None }));
         let attempt = async |password: &str, host: u32| {
             let request = LogInRequest {
                 password: password.into(),

@@ -10,7 +10,7 @@ use api::pki::rustls::pki_types::pem::PemObject;
 use api::pki::rustls::server::{ClientHello, ResolvesServerCert};
 use api::pki::rustls::sign::CertifiedKey;
 use platform::locked;
-use schema::access::login::{HttpsCertificate, Site};
+use schema::rows::{HttpsCertificate, Site};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
@@ -30,8 +30,8 @@ impl Installed {
     /// # Errors
     /// Returns the reason if a part is malformed, the key does not match, or the certificate has no host name.
     pub fn parse(stored: &HttpsCertificate) -> Result<Installed, String> {
-        let chain = stored.chain_pem.0.as_bytes();
-        let config = api::pki::web_server_from_pem(chain, stored.key_pem.0.as_bytes())
+        let chain = stored.chain_pem.as_bytes();
+        let config = api::pki::web_server_from_pem(chain, stored.key_pem.as_bytes())
             .map_err(|error| error.to_string())?;
         let first = CertificateDer::from_pem_slice(chain).map_err(|error| error.to_string())?;
         let first = Certificate::from_der(&first).map_err(|error| error.to_string())?;

@@ -4,12 +4,12 @@ use api::v1;
 use platform::metrics::Value::{self, FloatGauge, Gauge};
 use platform::metrics::{Labels, Page};
 use schema::backups::health::{Occupant, Overdue, TierUsage};
-use schema::backups::{DrillResult, Policy, Records, RepositoryStatus, VolumeStatus};
-use schema::tiers::Standby;
+use schema::backups::state::BackupState;
+use schema::rows::{BackupPolicy, DrillResult, RepositoryStatus, Standby, VolumeStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the tiers that have been set up, with their contents.
-fn tier_usage(state: &Records, volumes: &[v1::VolumeSummary]) -> Vec<TierUsage> {
+fn tier_usage(state: &BackupState, volumes: &[v1::VolumeSummary]) -> Vec<TierUsage> {
     let occupant = |volume: &v1::VolumeSummary| Occupant {
         id: volume.id,
         pool: volume.pool.clone(),
@@ -19,9 +19,14 @@ fn tier_usage(state: &Records, volumes: &[v1::VolumeSummary]) -> Vec<TierUsage> 
 }
 
 pub(crate) fn add_to(page: &mut Page, sample: &v1::ClusterSample, volumes: &[v1::VolumeSummary]) {
-    let state = Records::from_iter(
-        sample.records.iter().cloned().map(|record| (record.key, record.value, record.version)),
-    );
+    let Some(message) = &sample.backups else { return };
+    let state = match BackupState::from_api(message) {
+        Ok(state) => state,
+        Err(error) => {
+            tracing::warn!(%error, "omitting the metrics of backups; install the leader's release on this host");
+            return;
+        }
+    };
     add_backups(page, &state);
     add_drills(page, &state);
     let overdue = state.overdue_backups(sample.time_ms);
@@ -34,7 +39,7 @@ pub(crate) fn add_to(page: &mut Page, sample: &v1::ClusterSample, volumes: &[v1:
     let mut tasks: BTreeMap<Labels, u64> = BTreeMap::new();
     for task in state.pending_tasks() {
         *tasks
-            .entry(vec![("kind", task.work.kind().to_string()), ("state", task.state.to_api().to_string())])
+            .entry(vec![("kind", task.work.kind().to_string()), ("state", task.state().to_string())])
             .or_default() += 1;
     }
     let tasks = tasks.into_iter().map(|(labels, count)| (labels, Gauge(count)));
@@ -45,7 +50,7 @@ fn labels(repository: &str, volume: &str) -> Labels {
     vec![("repository", repository.into()), ("volume", volume.into())]
 }
 
-/// Every number from a record becomes a float, because an integer gauge is limited to 63 bits.
+/// Every number from a row becomes a float, because an integer gauge is limited to 63 bits.
 fn amount(number: u64) -> Value {
     FloatGauge(number as f64)
 }
@@ -59,7 +64,7 @@ fn timestamp(unix_ms: u64) -> Option<Value> {
     (unix_ms != 0).then(|| seconds(unix_ms))
 }
 
-fn add_backups(page: &mut Page, state: &Records) {
+fn add_backups(page: &mut Page, state: &BackupState) {
     let failed: BTreeSet<_> =
         state.failed_backups().map(|status| (&status.repository, &status.volume)).collect();
     let mut each = page.group(state.values::<VolumeStatus>().map(|s| (labels(&s.repository, &s.volume), s)));
@@ -77,7 +82,7 @@ fn add_backups(page: &mut Page, state: &Records) {
     });
 }
 
-fn add_drills(page: &mut Page, state: &Records) {
+fn add_drills(page: &mut Page, state: &BackupState) {
     let mut each = page.group(state.values::<DrillResult>().map(|d| (labels(&d.repository, &d.volume), d)));
     each.gauge("blockd_drill_failed", "1 if the latest drill failed", |drill| {
         u64::from(drill.failure.is_some())
@@ -92,13 +97,13 @@ fn add_drills(page: &mut Page, state: &Records) {
     );
 }
 
-fn add_overdue(page: &mut Page, name: &str, help: &str, state: &Records, overdue: &[Overdue]) {
-    let mut each =
-        page.group(state.named::<Policy>().map(|(policy, _)| (vec![("policy", policy.into())], policy)));
+fn add_overdue(page: &mut Page, name: &str, help: &str, state: &BackupState, overdue: &[Overdue]) {
+    let mut each = page
+        .group(state.named::<BackupPolicy>().map(|(policy, _)| (vec![("policy", policy.into())], policy)));
     each.gauge(name, help, |policy| overdue.iter().filter(|case| case.policy == policy).count() as u64);
 }
 
-fn add_repositories(page: &mut Page, state: &Records) {
+fn add_repositories(page: &mut Page, state: &BackupState) {
     let statuses = state.named::<RepositoryStatus>();
     let mut each = page.group(statuses.map(|(name, status)| (vec![("repository", name.into())], status)));
     each.gauge("blockd_repository_damaged_backups", "Backups that are known to be damaged", |status| {
@@ -116,7 +121,7 @@ fn add_repositories(page: &mut Page, state: &Records) {
     );
 }
 
-fn add_standbys(page: &mut Page, state: &Records, now_ms: u64) {
+fn add_standbys(page: &mut Page, state: &BackupState, now_ms: u64) {
     let mut each = page.group(state.named::<Standby>().map(|(volume, s)| (labels(&s.repository, volume), s)));
     each.add("blockd_standby_lag_seconds", "Age of the standby's data", |standby| {
         seconds(standby.lag_ms(now_ms))
@@ -136,59 +141,61 @@ fn add_tiers(page: &mut Page, tiers: &[TierUsage]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::JobId;
+    use schema::backups::Schedule;
+    use schema::backups::state::{Audience, SharedRow, Task};
+    use schema::rows::task_work::Work;
+    use schema::rows::{CatalogEntry, Incident, PolicyStatus, RecoveryPoint, ScanWork, TierConfig};
+
+    fn example() -> BackupState {
+        let schedule = Schedule::parse("hourly").unwrap();
+        let status = VolumeStatus {
+            repository: "r".into(),
+            volume: "a".into(),
+            last: Some(CatalogEntry { taken_ms: 5000, ..Default::default() }),
+            failure: Some(Incident::default()),
+            ..Default::default()
+        };
+        let drill = DrillResult {
+            repository: "r".into(),
+            volume: "a".into(),
+            passed_ms: 1,
+            restore_ms: 1500,
+            ..Default::default()
+        };
+        let point = Some(RecoveryPoint { taken_ms: 86_340_000, ..Default::default() });
+        let mut state = BackupState::default();
+        for row in [
+            BackupPolicy { repository: "r".into(), schedule, ..Default::default() }.to_row("p"),
+            PolicyStatus { volumes: vec!["a".into(), "b".into()], ..Default::default() }.to_row("p"),
+            status.to_row("r/a"),
+            drill.to_row("r/a"),
+            RepositoryStatus { metadata_ms: 1, damaged: vec!["x".into()], ..Default::default() }.to_row("r"),
+            Standby { repository: "r".into(), point, ..Default::default() }.to_row("s"),
+            TierConfig { max_bytes: Some(u64::MAX), ..Default::default() }.to_row("hot"),
+        ] {
+            state.tables.put(&row).unwrap();
+        }
+        let task = Task::new(JobId(1), Work::Scan(ScanWork { repository: "r".into() }), 0);
+        state.tasks.insert(task.id, task);
+        state
+    }
 
     #[test]
     fn every_metric_has_its_value_and_is_in_the_reference() {
-        let policy = schema::backups::Policy {
-            repository: "r".into(),
-            volumes: Vec::new(),
-            selector: None,
-            group: false,
-            schedule: schema::backups::Schedule::parse("hourly").unwrap(),
-            keep: schema::backups::Retention::default(),
-            keep_local: 1,
-            hooks: None,
-            drills: None,
-            bwlimit: None,
-            created_ms: 0,
-        };
-        let task = schema::backups::Task::new(
-            schema::backups::TaskId(1),
-            schema::backups::Work::Scan { repository: "r".into() },
-            0,
-        );
-        let policy = serde_json::to_string(&policy).unwrap();
-        let task = serde_json::to_string(&task).unwrap();
-        let records = [
-            ("policy/p", &*policy),
-            ("task/1", &*task),
-            ("policy-status/p", r#"{"volumes": ["a", "b"]}"#),
-            (
-                "volume/r/a",
-                r#"{"repository": "r", "volume": "a", "last": {"taken_ms": 5000}, "failure": {}}"#,
-            ),
-            ("drill/r/a", r#"{"repository": "r", "volume": "a", "passed_ms": 1, "restore_ms": 1500}"#),
-            ("repository-status/r", r#"{"metadata_ms": 1, "damaged": ["x"]}"#),
-            ("standby/s", r#"{"repository": "r", "point": {"taken_ms": 86340000}}"#),
-            ("tier/hot", r#"{"max_bytes": 18446744073709551615}"#),
-        ];
-        let records = records.map(|(key, value)| v1::Record {
-            key: format!("backup/{key}"),
-            value: value.into(),
-            version: 1,
-        });
-        let render = |records| {
+        let render = |state: BackupState| {
+            let backups = Some(state.to_api(Audience::Viewers));
             let mut page = Page::default();
             let volume = v1::VolumeSummary { used: Some(7), ..Default::default() };
             add_to(
                 &mut page,
-                &v1::ClusterSample { time_ms: 86_400_000, records, ..Default::default() },
+                &v1::ClusterSample { time_ms: 86_400_000, backups, ..Default::default() },
                 &[volume],
             );
             page.render()
         };
-        assert_eq!(render(Vec::new()), "");
-        let page = render(records.into());
+        assert_eq!(render(BackupState::default()), "");
+        let page = render(example());
         assert_eq!(page.matches("# TYPE").count(), 18, "{page}");
         for line in [
             r#"blockd_backup_failed{repository="r",volume="a"} 1"#,

@@ -9,7 +9,8 @@ use client::control::{Control, ControlError, Rpc};
 use errors::health_codes;
 use platform::locked;
 use platform::metrics::Page;
-use schema::access::login::{Logins, Site};
+use schema::rows::{Account, Site};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -29,8 +30,8 @@ pub trait LocalMetad: Send + Sync {
     fn is_leader(&self) -> bool;
     /// Looks up an API token by its digest. A standby cannot, and returns `None`.
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse>;
-    /// Returns the users' logins, if this metad is a voter with a recent copy of the metadata.
-    fn logins(&self) -> Option<Logins> {
+    /// Returns the logins by user name, if this metad is a voter with a recent copy of the metadata.
+    fn logins(&self) -> Option<BTreeMap<String, Account>> {
         None
     }
     /// Returns the settings of the login. A standby does not know them.

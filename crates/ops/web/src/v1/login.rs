@@ -160,7 +160,7 @@ async fn check_password(app: &App, attempt: LogInRequest) -> Result<Session> {
     {
         let object = format!("user/{}", attempt.name);
         let record = AuditRecord::new(Some(object.clone()), attempt.address.parse().ok(), "LogIn", &object);
-        let (stamp, _) = app.verifier.verify(logins.accounts.remove(&attempt.name), attempt).await?;
+        let (stamp, _) = app.verifier.verify(logins.remove(&attempt.name), attempt).await?;
         app.monitor.local().audit(record);
         return Ok(Session {
             is_provisional: true,

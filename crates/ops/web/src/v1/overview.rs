@@ -43,7 +43,7 @@ fn excerpt(sample: &v1::ClusterSample, has_details: bool) -> v1::ClusterSample {
             .take(if has_details { usize::MAX } else { BUSIEST_MAX })
             .cloned()
             .collect(),
-        records: Vec::new(),
+        backups: None,
         ..*sample
     }
 }

@@ -634,7 +634,7 @@ fn header_offsets_match_the_specification() {
         offsets,
         [
             (8, 17),
-            (10, 7),
+            (10, PROTOCOL_VERSION.to_le_bytes()[0]),
             (24, 2),
             (25, 1),
             (32, 0x11),

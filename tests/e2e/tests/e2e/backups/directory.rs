@@ -173,7 +173,7 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
         "backup policy create db --selector app=db --schedule yearly --keep-last 5 {options}"
     ))?;
     cluster.refused("repository remove r --yes", "E2836")?;
-    edit_record(cluster, "db", |policy: &mut schema::backups::Policy| policy.created_ms = 0)?;
+    edit_row(cluster, "db", |policy: &mut schema::rows::BackupPolicy| policy.created_ms = 0)?;
     wait_until("the scheduled backups and drills have ended", 120, || {
         let shown = cluster.json("backup policy show db")?;
         let is_done =

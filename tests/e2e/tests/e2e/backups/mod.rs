@@ -147,8 +147,8 @@ fn one_percent_costs_under_three(cluster: &Cluster, mib: usize) -> Result<()> {
     cluster.ctl("backup delete --volume large --yes").map(drop)
 }
 
-/// Changes a record as a backup daemon would. Tests date things back with it, because they cannot advance metad's clock.
-pub fn edit_record<T: schema::backups::Record>(
+/// Changes a row as a backup daemon would. Tests date things back with it, because they cannot advance metad's clock.
+pub fn edit_row<T: schema::backups::state::SharedRow>(
     cluster: &Cluster,
     name: &str,
     edit: impl Fn(&mut T),
@@ -156,8 +156,8 @@ pub fn edit_record<T: schema::backups::Record>(
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let client =
             client::Cluster::connect_to(&[&cluster.dir().join("m1/admin.sock").to_string_lossy()]).await?;
-        let mut value = client::records::get(client.control(), name).await?.context("no such record")?.value;
+        let mut value = client::backup_rows::get(client.control(), name).await?.context("no such row")?.value;
         edit(&mut value);
-        Ok(client::records::Commit::new().put(name, &value).send(client.control()).await.map(drop)?)
+        Ok(client::backup_rows::Commit::new().put(name, &value).send(client.control()).await.map(drop)?)
     })
 }

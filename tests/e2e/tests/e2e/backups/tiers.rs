@@ -85,10 +85,10 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
 
     // Makes a rule old enough for the hourly run, and lets it select young volumes.
     let hasten = |name| {
-        edit_record(&cluster, name, |rule: &mut schema::tiers::Rule| {
+        edit_row(&cluster, name, |rule: &mut schema::rows::Rule| {
             rule.changed_ms = 0;
-            rule.min_age_ms = Some(1);
-            rule.max_accesses_per_day = None;
+            rule.spec.min_age_ms = Some(1);
+            rule.spec.max_accesses_per_day = None;
         })
     };
     wait_until("the new drive", 60, || {

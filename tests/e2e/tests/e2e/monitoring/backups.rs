@@ -5,13 +5,12 @@
 mod example;
 
 use super::http::Https;
-use crate::backups::edit_record;
-use anyhow::{Result, anyhow, ensure};
+use crate::backups::edit_row;
+use anyhow::{Context, Result, anyhow, ensure};
 use client::JobId;
-use client::records::Commit;
+use client::backup_rows::Commit;
 use e2e::{Cluster, Host, Json, eventually};
-use schema::backups::{Policy, VolumeStatus};
-use schema::tiers::Standby;
+use schema::rows::{BackupPolicy, Catalog, RepositorySecret, Standby, VolumeStatus};
 use serde_json::{Value, json};
 
 #[test]
@@ -39,10 +38,10 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     post(&api, &format!("{task}/cancel"), &json!({}), 204)?;
     ensure!(get(&api, &task)?["state"] == "cancelled");
     cluster.ctl("backup policy create forgotten --volumes survey-copy --preset vm-30d")?;
-    edit_record(&cluster, "nas/survey-copy", |status: &mut VolumeStatus| {
+    edit_row(&cluster, "nas/survey-copy", |status: &mut VolumeStatus| {
         status.last.iter_mut().for_each(|last| last.taken_ms = 1)
     })?;
-    edit_record(&cluster, "forgotten", |policy: &mut Policy| policy.created_ms = 0)?;
+    edit_row(&cluster, "forgotten", |policy: &mut BackupPolicy| policy.created_ms = 0)?;
     let standby = Standby { repository: "nas".into(), max_lag_ms: 1, ..Standby::default() };
     runtime.block_on(Commit::new().put("remote", &standby).send(client.control()))?;
     let expected = ["BACKUP_FAILED", "BACKUP_OVERDUE", "STANDBY_LAGGING"];
@@ -63,9 +62,11 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
         Ok(())
     })?;
     let sample = client.control().call(client::v1::SampleRequest {}, client::control::Rpc::sample);
-    let records = runtime.block_on(sample)?.records;
-    let key = added.string("key")?;
-    ensure!(records.iter().all(|record| record.key.starts_with("backup/") && !record.value.contains(key)));
+    let state = runtime.block_on(sample)?.backups.context("the sample has no backups")?;
+    let mut values = state.rows.iter().filter_map(|row| row.value.as_ref());
+    ensure!(!values.any(|value| value.is::<RepositorySecret>() || value.is::<Catalog>()));
+    let text = schema::json::of(&state).to_string();
+    ensure!(text.contains("survey-copy") && !text.contains(added.string("key")?));
     cluster.destroy()
 }
 

@@ -6,11 +6,11 @@
 use super::http::Https;
 use crate::safety::site;
 use anyhow::{Context, Result, ensure};
+use client::backup_rows::Commit;
 use client::nbd_client::{Client, Settings};
-use client::records::Commit;
 use e2e::webdriver::{Browser, ENTER};
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
-use schema::tiers::Standby;
+use schema::rows::Standby;
 use serde_json::json;
 use std::path::Path;
 use std::time::UNIX_EPOCH;

@@ -9,13 +9,22 @@ use crate::world::describe::Headline;
 use crate::world::{Scheduled, World};
 use cluster::core::recovery::CONFIG_NUMBER_GAP;
 use cluster::service::{Service, ServiceEffect, ServiceEvent};
-use cluster::{Command, Inputs, MetaState, Op, Proposal, Request, Response, Token};
+use cluster::{Command, Inputs, MetaState, Op, Proposal, Request, Response, Token, stored};
 use node::Event;
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::work::Work;
 use proto::{DriveId, LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use schema::{rpc, v1};
 use std::collections::BTreeSet;
+
+const DRIVES: &str = "core.drives";
+const VOLUMES: &str = "core.volumes";
+const BRANCHES: &str = "core.branches";
+const CHUNKS: &str = "core.chunks";
+const SNAPSHOTS: &str = "core.snapshots";
+const TRASH: &str = "core.trash";
+/// A repeated command violates ABA if it changes one of these tables.
+const ABA_SENSITIVE: [&str; 6] = [DRIVES, VOLUMES, BRANCHES, CHUNKS, SNAPSHOTS, TRASH];
 
 impl World {
     pub fn handle_metad_event(&mut self, event: MetadEvent) {
@@ -214,25 +223,25 @@ impl World {
         metad.index = LogIndex(metad.index.0 + 1);
         let index = metad.index;
         let superseded = session_is_over(&metad.state, &command.op);
-        let tied = |state: &MetaState| match &command.op {
-            Op::DetachParent { branch, .. } => {
-                state.branches().get(branch).and_then(|b| Some((*branch, b.parent_link()?)))
-            }
-            _ => None,
+        let tied = |state: &MetaState| {
+            let branch = command.op.get::<stored::DetachParent>()?.branch;
+            Some((branch, state.branches().get(&branch)?.parent_link()?))
         };
         let before = tied(&metad.state);
         // A mount report that was refused because the drive was not registered yet may succeed when repeated.
-        let first = matches!(&command.op, Op::DriveMounted { drive, .. } if metad.state.drives().get(drive).is_some_and(|d| d.mounts.is_empty()));
+        let mounted =
+            command.op.get::<stored::DriveMounted>().and_then(|op| metad.state.drives().get(&op.drive));
+        let first = mounted.is_some_and(|drive| drive.mounts.is_empty());
         let outcome = self.apply(command, duplicate);
         // A duplicate counts as the first application if the original was lost with its leader.
         let twice = !self.metad.applied_proposals.insert(proposal_id) && duplicate;
         // A repeated assignment is exempt, because it is only cancelled again and decides nothing.
-        if (twice || superseded) && !first && !matches!(command.op, Op::Assign { .. }) {
+        if (twice || superseded) && !first && !command.op.is::<stored::Assign>() {
             let changed: Vec<String> = outcome
                 .changes
                 .iter()
-                .filter(|c| is_aba_sensitive(c.table))
-                .map(|c| format!("{:?} {:02x?}", c.table, c.key))
+                .filter(|c| ABA_SENSITIVE.contains(&c.table))
+                .map(|c| format!("{} {:02x?}", c.table, c.key))
                 .collect();
             self.check_aba(&format!("{:?}", command.op), twice, &changed);
         }
@@ -240,14 +249,14 @@ impl World {
             self.check_flatten(branch);
         }
         self.note_outcome(&command.op, &outcome);
-        let changed = |tables: &[cluster::Table]| outcome.changes.iter().any(|c| tables.contains(&c.table));
-        if changed(&[cluster::Table::Snapshots, cluster::Table::Branches]) {
+        let changed = |tables: &[&'static str]| outcome.changes.iter().any(|c| tables.contains(&c.table));
+        if changed(&[SNAPSHOTS, BRANCHES]) {
             self.snapshots_changed();
         }
-        if changed(&[cluster::Table::Volumes, cluster::Table::Trash]) {
+        if changed(&[VOLUMES, TRASH]) {
             self.volumes_changed();
         }
-        if changed(&[cluster::Table::Chunks, cluster::Table::Volumes]) {
+        if changed(&[CHUNKS, VOLUMES]) {
             self.configurations_changed();
         }
         if term == self.metad.term
@@ -272,29 +281,38 @@ impl World {
 
     /// Counts the operator's commands that took effect, and checks a finished move.
     fn note_outcome(&mut self, op: &Op, outcome: &cluster::Outcome) {
-        match op {
-            _ if outcome.changes.is_empty() => {}
-            Op::TrashEvict { .. } if outcome.response == Response::Internal(true) => {
-                self.counts.operator(Operator::Evicted)
-            }
-            Op::HistoryRecord { heads, .. } if outcome.response == Response::Internal(true) => {
-                self.points_begun(heads)
-            }
-            Op::Place { branch, items, .. } if outcome.response == Response::Internal(true) => {
-                self.replicas_placed(*branch, items)
-            }
-            Op::Balance if !self.metad.state.slowed_branches().is_empty() => {
-                self.counts.operator(Operator::LowLatency)
-            }
-            Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
-            Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {
-                self.check_placed(*job)
-            }
-            Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == cluster::Table::Branches) => {
-                self.counts.operator(Operator::CopiesChanged);
-            }
-            Op::Shrunk { written: None, .. } => self.counts.operator(Operator::Shrunk),
-            _ => {}
+        let has_effect = outcome.response == Response::Internal(true);
+        if op.is::<stored::TrashEvict>() && has_effect {
+            self.counts.operator(Operator::Evicted);
+        }
+        if let Some(record) = op.get::<stored::HistoryRecord>()
+            && has_effect
+        {
+            self.points_begun(&record.heads);
+        }
+        if let Some(place) = op.get::<stored::Place>()
+            && has_effect
+        {
+            self.replicas_placed(place.branch, &place.items);
+        }
+        if let Some(finished) = op.get::<stored::MoveFinished>()
+            && has_effect
+        {
+            self.check_placed(finished.job);
+        }
+        if op.is::<stored::Balance>() && !self.metad.state.slowed_branches().is_empty() {
+            self.counts.operator(Operator::LowLatency);
+        }
+        if op.is::<stored::VolumeResize>() {
+            self.counts.operator(Operator::Grown);
+        }
+        if op.get::<stored::VolumeSet>().is_some_and(|set| set.change.copies.is_some())
+            && outcome.changes.iter().any(|change| change.table == BRANCHES)
+        {
+            self.counts.operator(Operator::CopiesChanged);
+        }
+        if op.get::<stored::Shrunk>().is_some_and(|shrunk| shrunk.written.is_none()) {
+            self.counts.operator(Operator::Shrunk);
         }
     }
 
@@ -610,29 +628,30 @@ impl World {
 
 /// Returns whether `op` belongs to a session that a newer one has superseded.
 fn session_is_over(state: &MetaState, op: &Op) -> bool {
-    match op {
-        Op::Detach { branch, epoch, .. }
-        | Op::HandOver { branch, epoch, .. }
-        | Op::Release { branch, epoch }
-        | Op::Propose { branch, epoch, .. }
-        | Op::Created { branch, epoch, .. }
-        | Op::UnflushedLost { branch, epoch }
-        | Op::LossAcceptanceExpired { branch, epoch }
-        | Op::AbortedSealFlushed { branch, epoch, .. }
-        | Op::Sealed { branch, epoch, .. } => state.branches().get(branch).is_some_and(|b| b.epoch > *epoch),
-        _ => false,
-    }
+    let sessions = [
+        op.get::<stored::Detach>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::HandOver>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::Release>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::Propose>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::Created>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::UnflushedLost>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::LossAcceptanceExpired>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::AbortedSealFlushed>().map(|op| (op.branch, op.epoch)),
+        op.get::<stored::Sealed>().map(|op| (op.branch, op.epoch)),
+    ];
+    let Some((branch, epoch)) = sessions.into_iter().flatten().next() else { return false };
+    state.branches().get(&branch).is_some_and(|row| row.epoch > epoch)
 }
 
-/// Returns whether a change to `table` by a repeated command violates ABA.
-fn is_aba_sensitive(table: cluster::Table) -> bool {
-    matches!(
-        table,
-        cluster::Table::Drives
-            | cluster::Table::Volumes
-            | cluster::Table::Branches
-            | cluster::Table::Chunks
-            | cluster::Table::Snapshots
-            | cluster::Table::Trash
-    )
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A wrong name would match no change, and so would silently disable the checks that depend on it.
+    #[test]
+    fn the_watched_tables_exist() {
+        for table in ABA_SENSITIVE {
+            assert!(MetaState::table_names().contains(&table), "the metadata has no table {table}");
+        }
+    }
 }

@@ -10,6 +10,8 @@ use crate::cluster::net::HostIndex;
 use crate::rng::Rng;
 use crate::scenario::Scenario;
 use cluster::service::Service;
+use cluster::stored::setting_set::Setting;
+use cluster::stored::{Phase, SettingSet};
 use cluster::{Command, Inputs, MetaState, Op, Proposal, Response, Token};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ChunkIndex, ClusterId, Configuration, Epoch, LogIndex, Span, Time};
@@ -241,7 +243,7 @@ impl Metad {
     pub fn session_of(&self, branch: BranchId) -> Option<(Epoch, u8)> {
         let b = self.state_for(branch).branches().get(&branch)?;
         b.session.as_ref()?;
-        Some((b.epoch, b.min_in_force))
+        Some((b.epoch, b.min_in_force()))
     }
     /// Returns the name and branch of every volume.
     pub fn volumes(&self) -> Vec<(String, BranchId)> {
@@ -256,8 +258,8 @@ impl Metad {
     }
     /// Returns whether a volume's replicas have been created.
     pub fn ready(&self, volume: &str) -> bool {
-        let phase = self.branch(volume).and_then(|b| self.state.branches().get(&b)).map(|b| b.phase);
-        phase == Some(cluster::Phase::Ready)
+        let row = self.branch(volume).and_then(|b| self.state.branches().get(&b));
+        row.is_some_and(|row| row.phase() == Phase::Ready)
     }
     /// Checks the state's internal invariants. They are expensive, so only every eighth call does so.
     pub fn check(&mut self) {
@@ -290,9 +292,15 @@ impl Metad {
     }
 
     /// Applies a command immediately, bypassing the leader. Used to set up the cluster.
-    pub fn apply_directly(&mut self, op: Op) -> Response {
+    pub fn apply_directly(&mut self, op: impl Into<Op>) -> Response {
         self.index = LogIndex(self.index.0 + 1);
-        let command = Command { at_ms: START_UNIX_MS, uptime_ms: 0, request: None, caller: None, op };
+        let command =
+            Command { at_ms: START_UNIX_MS, uptime_ms: 0, request: None, caller: None, op: op.into() };
         self.state.apply(self.index, &command).response
+    }
+
+    /// Changes a setting with [`Metad::apply_directly`].
+    pub fn set(&mut self, setting: Setting) {
+        self.apply_directly(SettingSet { setting: Some(setting) });
     }
 }

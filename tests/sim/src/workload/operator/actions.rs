@@ -5,12 +5,12 @@ use crate::faults::FaultStep;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use crate::workload::operator::{Snapshot, SnapshotRow};
 use crate::world::{Phase, Scheduled, World};
-use cluster::Request;
-use cluster::features::projects::Property;
+use cluster::{Request, stored};
 use oracle::{Entry, SnapshotNumber};
 use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT};
 use proto::{BranchId, Generation, RequestId, Span};
 use schema::calls::Method;
+use schema::properties::Property;
 use schema::{rpc, v1};
 
 /// No clone is requested while this many volumes are live.
@@ -34,15 +34,15 @@ impl World {
 
     /// Returns metad's snapshots of the guests' volumes, as far as the checks know them.
     pub fn snapshot_rows(&self) -> Vec<SnapshotRow> {
-        let row = |((branch, generation), s): (&(BranchId, Generation), &cluster::Snapshot)| {
+        let row = |((branch, generation), s): (&(BranchId, Generation), &stored::Snapshot)| {
             Some(SnapshotRow {
                 volume: self.volume_of_branch(*branch)?,
                 // Points of one minute have the same name even if they are from different instants.
-                name: if s.rewind.is_some() { format!("~{}", s.id) } else { s.name.clone() },
+                name: if s.rewind.is_some() { format!("~{}", s.id.0) } else { s.name.clone() },
                 branch: *branch,
                 generation: *generation,
-                sealed: s.state == cluster::SnapshotState::Sealed,
-                hidden: s.hidden,
+                sealed: s.state() == stored::SnapshotState::Sealed,
+                hidden: s.is_hidden(),
             })
         };
         let of = |b: &BranchId| {

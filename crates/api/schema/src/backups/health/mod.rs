@@ -1,7 +1,7 @@
 //! The health of backups, drills, standbys and tiers.
 //!
-//! It follows from the records and the time alone. metad evaluates it, so a warning appears even if no backup daemon
-//! is running. The metrics and the dashboard use the same [`Records`], and therefore agree with the warnings.
+//! It follows from the metadata and the time alone. metad evaluates it, so a warning appears even if no backup daemon
+//! is running. The metrics and the dashboard use the same functions, and therefore agree with the warnings.
 
 mod overdue;
 #[cfg(test)]
@@ -11,10 +11,9 @@ mod warnings;
 pub use overdue::Overdue;
 pub use warnings::{Progress, Warning};
 
-use crate::backups::{
-    DrillResult, Policy, PolicyStatus, Record, Records, RepositoryStatus, Task, VolumeStatus,
-};
-use crate::tiers::{ColdVolume, Standby, Tier, TierConfig};
+use crate::backups::state::BackupTables;
+use crate::rows::{ColdVolume, Standby, TierConfig, VolumeStatus};
+use crate::tiers::Tier;
 use std::collections::BTreeSet;
 
 /// A volume, as far as the tiers are concerned.
@@ -41,32 +40,7 @@ pub struct TierUsage {
     pub bytes: u64,
 }
 
-impl Records {
-    /// Returns the keys of the records from which the metrics are computed: all but the tasks that have ended.
-    #[must_use]
-    pub fn keys_for_metrics(&self) -> Vec<String> {
-        fn keys<T: Record>(records: &Records) -> Vec<String> {
-            records.named::<T>().map(|(name, _)| T::key(name)).collect()
-        }
-        let tasks = self.pending_tasks().map(|task| Task::key(&task.id.record_name()));
-        let kinds = [
-            keys::<Policy>,
-            keys::<PolicyStatus>,
-            keys::<RepositoryStatus>,
-            keys::<VolumeStatus>,
-            keys::<DrillResult>,
-            keys::<Standby>,
-            keys::<TierConfig>,
-            keys::<ColdVolume>,
-        ];
-        kinds.into_iter().flat_map(|keys| keys(self)).chain(tasks).collect()
-    }
-
-    /// Returns the tasks that are queued or running, oldest first.
-    pub fn pending_tasks(&self) -> impl Iterator<Item = &Task> {
-        self.values::<Task>().filter(|task| !task.state.has_ended())
-    }
-
+impl BackupTables {
     /// Returns the results whose latest backup has failed, by repository and volume.
     pub fn failed_backups(&self) -> impl Iterator<Item = &VolumeStatus> {
         let exempt = self.exempt_volumes();
@@ -76,8 +50,10 @@ impl Records {
 
     /// Returns the standbys and the cold volumes. They are not backed up, so no later backup could end a warning.
     fn exempt_volumes(&self) -> BTreeSet<&str> {
-        let cold =
-            self.values::<ColdVolume>().filter(|cold| cold.state.is_cold()).map(|cold| cold.volume.as_str());
+        let cold = self
+            .values::<ColdVolume>()
+            .filter(|cold| cold.state().is_cold())
+            .map(|cold| cold.volume.as_str());
         self.named::<Standby>().map(|(name, _)| name).chain(cold).collect()
     }
 
@@ -90,7 +66,7 @@ impl Records {
             return tiers;
         }
         for volume in volumes {
-            let cold = self.find::<ColdVolume>(&volume.id.to_string()).filter(|cold| cold.state.is_cold());
+            let cold = self.find::<ColdVolume>(&volume.id.to_string()).filter(|cold| cold.state().is_cold());
             let contains = |usage: &&mut TierUsage| match usage.tier {
                 Tier::Cold => cold.is_some(),
                 Tier::Hot | Tier::Warm => cold.is_none() && usage.config.location == volume.pool,

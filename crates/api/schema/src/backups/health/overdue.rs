@@ -3,8 +3,10 @@
 //! Work takes time and is retried, so it becomes overdue only after a grace period. That is one interval of its
 //! schedule, within limits.
 
-use super::Records;
-use crate::backups::{DrillResult, Policy, PolicyStatus, Schedule, VolumeStatus, Work, volume_record_name};
+use crate::backups::state::BackupState;
+use crate::backups::{Schedule, volume_record_name};
+use crate::rows::task_work::Work;
+use crate::rows::{BackupPolicy, DrillResult, PolicyStatus, VolumeStatus};
 use schedule::calendar::{DAY, HOUR, MINUTE};
 use std::collections::BTreeMap;
 
@@ -43,11 +45,11 @@ fn deadline_ms(series: &Series, now_ms: u64) -> Option<u64> {
     now_ms.checked_sub(interval.clamp(GRACE_MIN_MS, series.grace_max_ms))
 }
 
-impl Records {
+impl BackupState {
     /// Returns the overdue backups, by policy and volume.
     #[must_use]
     pub fn overdue_backups(&self, now_ms: u64) -> Vec<Overdue<'_>> {
-        fn series<'a>(policy: &'a Policy, run: &PolicyStatus) -> Option<Series<'a>> {
+        fn series<'a>(policy: &'a BackupPolicy, run: &PolicyStatus) -> Option<Series<'a>> {
             Some(Series {
                 schedule: &policy.schedule,
                 grace_max_ms: BACKUP_GRACE_MAX_MS,
@@ -65,7 +67,7 @@ impl Records {
     /// Returns the overdue drills, by policy and volume. A drill that has failed is not overdue.
     #[must_use]
     pub fn overdue_drills(&self, now_ms: u64) -> Vec<Overdue<'_>> {
-        fn series<'a>(policy: &'a Policy, run: &PolicyStatus) -> Option<Series<'a>> {
+        fn series<'a>(policy: &'a BackupPolicy, run: &PolicyStatus) -> Option<Series<'a>> {
             let schedule = &policy.drills.as_ref()?.schedule;
             Some(Series { schedule, grace_max_ms: DRILL_GRACE_MAX_MS, started_ms: run.drill_ms })
         }
@@ -76,11 +78,11 @@ impl Records {
     }
 
     /// `subjects` returns the volumes of a task of the kind in question. `latest_ms` returns the time of the latest
-    /// result with a record name.
+    /// result in the row with the given name.
     fn overdue(
         &self,
         now_ms: u64,
-        series: for<'p> fn(&'p Policy, &PolicyStatus) -> Option<Series<'p>>,
+        series: for<'p> fn(&'p BackupPolicy, &PolicyStatus) -> Option<Series<'p>>,
         subjects: fn(&Work) -> &[String],
         latest_ms: impl Fn(&str) -> Option<u64>,
     ) -> Vec<Overdue<'_>> {
@@ -93,7 +95,7 @@ impl Records {
         let exempt = self.exempt_volumes();
         let never = PolicyStatus::default();
         let mut found = Vec::new();
-        for (name, policy) in self.named::<Policy>() {
+        for (name, policy) in self.named::<BackupPolicy>() {
             let run = self.find::<PolicyStatus>(name);
             let repository = policy.repository.as_str();
             let Some(series) = series(policy, run.unwrap_or(&never)) else { continue };

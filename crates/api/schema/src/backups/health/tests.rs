@@ -1,20 +1,23 @@
 use super::*;
-use crate::backups::{
-    BackupWork, CatalogEntry, Drills, Incident, Retention, Schedule, TaskId, TaskState, Work,
+use crate::backups::Schedule;
+use crate::backups::state::{BackupState, SharedRow, Task};
+use crate::rows::task_work::Work;
+use crate::rows::{
+    BackupPolicy, BackupWork, CatalogEntry, ColdState, DaemonStatus, DrillResult, Drills, HostCheck,
+    Incident, Need, PolicyStatus, RecoveryPoint, RepositoryConfig, RepositoryStatus,
 };
-use crate::tiers::{ColdState, RecoveryPoint};
+use crate::v1::JobState;
+use proto::JobId;
 use schedule::calendar::{DAY, HOUR, MINUTE};
-use std::collections::BTreeMap;
 
 /// A midnight.
 const START: u64 = 20_000 * DAY;
 
-/// The records of a metad, and the state that follows them.
+/// The state of a metad.
 #[derive(Default)]
 struct Cluster {
-    records: BTreeMap<String, (String, u64)>,
     version: u64,
-    state: Records,
+    state: BackupState,
     progress: Progress,
 }
 
@@ -22,27 +25,20 @@ impl Cluster {
     /// Returns a cluster whose policy `p` was created just before [`START`].
     fn with_policy(schedule: &str, drills: Option<&str>) -> Cluster {
         let parse = |text| Schedule::parse(text).unwrap();
-        let policy = Policy {
+        let policy = BackupPolicy {
             repository: "r".into(),
-            volumes: Vec::new(),
-            selector: None,
-            group: false,
             schedule: parse(schedule),
-            keep: Retention::default(),
-            keep_local: 1,
-            hooks: None,
             drills: drills.map(|text| Drills { schedule: parse(text), command: None, timeout_ms: 0 }),
-            bwlimit: None,
             created_ms: START - 1,
+            ..BackupPolicy::default()
         };
         let mut cluster = Cluster::default();
         cluster.put("p", &policy);
         cluster
     }
 
-    fn put<T: Record>(&mut self, name: &str, value: &T) {
-        self.version += 1;
-        self.records.insert(T::key(name), (serde_json::to_string(value).unwrap(), self.version));
+    fn put<T: SharedRow>(&mut self, name: &str, value: &T) {
+        self.state.tables.put(&value.to_row(name)).unwrap();
     }
 
     fn run(&mut self, at: u64, volumes: &[&str]) {
@@ -64,14 +60,14 @@ impl Cluster {
     fn task(&mut self, id: u64, at: u64, change: impl FnOnce(&mut Task)) {
         let work =
             BackupWork { repository: "r".into(), volumes: vec!["new".into()], ..BackupWork::default() };
-        let mut task = Task::new(TaskId(id), Work::Backup(work), START + at);
+        let mut task = Task::new(JobId(id), Work::Backup(work), START + at);
         change(&mut task);
-        self.put(&task.id.record_name(), &task);
+        self.version += 1;
+        task.version = self.version;
+        self.state.tasks.insert(task.id, task);
     }
 
     fn warnings(&mut self, at: u64) -> Vec<Warning> {
-        self.state =
-            self.records.iter().map(|(key, (json, version))| (key.clone(), json.clone(), *version)).collect();
         self.state.warnings(&[], &mut self.progress, START + at)
     }
 
@@ -80,12 +76,17 @@ impl Cluster {
     }
 }
 
+fn claim(task: &mut Task) {
+    task.set_state(JobState::Running);
+    task.attempts.claims = 1;
+}
+
 fn cold(volume: &str, state: ColdState) -> ColdVolume {
     ColdVolume {
         volume: volume.into(),
         branch: 1,
         repository: "r".into(),
-        state,
+        state: state.into(),
         bytes: 100,
         since_ms: 0,
         size: 0,
@@ -94,12 +95,9 @@ fn cold(volume: &str, state: ColdState) -> ColdVolume {
 }
 
 #[test]
-fn a_cluster_without_backups_is_silent_unless_a_record_is_unreadable() {
+fn a_cluster_without_backups_is_silent() {
     let mut cluster = Cluster::default();
     assert_eq!(cluster.codes(DAY), "");
-    cluster.records.insert(Policy::key("p"), ("[]".into(), 1));
-    assert_eq!(cluster.codes(DAY), "BACKUP_FAILED");
-    assert!(cluster.state.keys_for_metrics().is_empty());
     assert!(cluster.state.tier_usage(std::iter::repeat_with(|| panic!("the volumes were read"))).is_empty());
 }
 
@@ -133,7 +131,7 @@ fn a_new_volume_is_overdue_only_if_its_first_backup_takes_too_long() {
     cluster.task(1, DAY, |_| {});
     assert_eq!(cluster.codes(DAY + 1), "");
     cluster.run(DAY + HOUR, &["new"]);
-    cluster.task(1, DAY, |task| (task.state, task.claims) = (TaskState::Running, 1));
+    cluster.task(1, DAY, claim);
     assert_eq!(cluster.codes(DAY + HOUR), "BACKUP_OVERDUE");
 }
 
@@ -145,7 +143,9 @@ fn many_failures_are_one_warning_without_cold_volumes_and_standbys() {
     cluster.put("v1", &Standby { max_lag_ms: u64::MAX, ..Standby::default() });
     let [warning] = &cluster.warnings(0)[..] else { panic!("expected one warning") };
     assert_eq!(warning.text, "The backup of volume v2 to r failed: no route (and 4997 more)");
-    cluster.records.retain(|key, _| !key.starts_with(VolumeStatus::PREFIX));
+    for status in cluster.state.all::<VolumeStatus>() {
+        cluster.state.tables.delete(&VolumeStatus::row_id(&status.name));
+    }
     assert_eq!(cluster.codes(0), "");
 }
 
@@ -166,18 +166,20 @@ fn drills_damage_and_the_metadata_have_warnings() {
 #[test]
 fn tasks_are_stalled_only_while_no_daemon_works_on_any() {
     let mut cluster = Cluster::default();
-    let run = |task: &mut Task| (task.state, task.claims) = (TaskState::Running, 1);
     cluster.task(1, 0, |_| {});
     assert_eq!(cluster.codes(2 * MINUTE), "");
     // A further submission is no sign of a daemon.
     cluster.task(2, 3 * MINUTE, |_| {});
     assert_eq!(cluster.codes(3 * MINUTE), "BACKUP_TASKS_STALLED");
     for minute in 4..9 {
-        cluster.task(1, 0, run);
+        cluster.task(1, 0, claim);
         assert_eq!(cluster.codes(minute * MINUTE), "");
     }
     assert_eq!(cluster.codes(11 * MINUTE), "BACKUP_TASKS_STALLED");
-    cluster.task(1, 0, |task| (task.claims, task.failures) = (9, 9));
+    cluster.task(1, 0, |task| {
+        task.attempts.claims = 9;
+        task.attempts.failures = 9;
+    });
     assert_eq!([12, 24, 25].map(|minute| cluster.codes(minute * MINUTE)), ["", "", "BACKUP_TASKS_STALLED"]);
 }
 
@@ -213,15 +215,11 @@ fn a_cold_volume_counts_only_towards_the_cold_tier() {
 
 #[test]
 fn a_node_that_lacks_a_repository_is_named_while_the_cluster_has_that_repository() {
-    let failure = Some(errors::Failure::new(errors::ErrorCode::UNUSABLE_REPOSITORY, "not mounted"));
-    let checks = vec![crate::backups::HostCheck {
-        need: crate::backups::Need::Repository("r".into()),
-        version: 1,
-        failure,
-    }];
+    let failure = Some(errors::Failure::new(errors::ErrorCode::UNUSABLE_REPOSITORY, "not mounted").into());
+    let checks = vec![HostCheck { need: Need::repository("r"), version: 1, failure }];
     let mut cluster = Cluster::default();
-    cluster.put("n2", &crate::backups::DaemonStatus { checks, ..Default::default() });
+    cluster.put("n2", &DaemonStatus { checks, ..Default::default() });
     assert_eq!(cluster.codes(0), "");
-    cluster.put("r", &crate::backups::RepositoryConfig { connected: true, ..Default::default() });
+    cluster.put("r", &RepositoryConfig { connected: true, ..Default::default() });
     assert_eq!(cluster.warnings(0)[0].text, "Node n2 cannot use repository r: not mounted");
 }

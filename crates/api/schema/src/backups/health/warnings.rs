@@ -3,9 +3,10 @@
 //! An outage of a repository affects all volumes at once, so a code about volumes yields at most one warning. It
 //! describes the oldest case, and counts the others.
 
-use super::{Overdue, Records, TierUsage};
-use crate::backups::{DrillResult, RepositoryStatus, Task, TaskState};
-use crate::tiers::{ColdState, ColdVolume, Standby};
+use super::{Overdue, TierUsage};
+use crate::backups::state::{BackupState, Task};
+use crate::rows::{ColdState, ColdVolume, DrillResult, Need, RepositoryStatus, Standby};
+use crate::v1::JobState;
 use errors::health_codes;
 use proto::text::{format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
@@ -15,7 +16,7 @@ const STALLED_AFTER_MS: u64 = 2 * MINUTE;
 /// Exceeds the longest pause before a failed task is retried.
 const RETRY_STALLED_AFTER_MS: u64 = 12 * MINUTE;
 
-/// Remembers when [`Records::warnings`] last saw that a daemon had worked on a task.
+/// Remembers when [`BackupState::warnings`] last saw that a daemon had worked on a task.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Progress {
     version: u64,
@@ -66,17 +67,14 @@ fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Warnin
         .since(overdue.due_ms)
 }
 
-impl Records {
-    /// Returns the current warnings. `tiers` is the result of [`Records::tier_usage`].
+impl BackupState {
+    /// Returns the current warnings. `tiers` is the result of `tier_usage`.
     #[must_use]
     pub fn warnings(&self, tiers: &[TierUsage], progress: &mut Progress, now_ms: u64) -> Vec<Warning> {
         let overdue = |code, noun, cases: Vec<Overdue>| {
             summarize(cases.iter().map(|case| describe_overdue(code, noun, case)))
         };
         let all = [
-            self.check_readable()
-                .err()
-                .map(|failure| Warning::new(health_codes::BACKUP_FAILED, failure.message, failure.fix)),
             self.stalled_tasks(progress, now_ms),
             self.waiting_tasks(),
             self.backup_failures(),
@@ -93,7 +91,7 @@ impl Records {
 
     /// Returns the warning that names the nodes that cannot use `need`, if there are any.
     #[must_use]
-    pub fn lack_of(&self, need: &crate::backups::Need) -> Option<Warning> {
+    pub fn lack_of(&self, need: &Need) -> Option<Warning> {
         let lacking = self.lacking(need);
         let (_, failure) = lacking.first()?;
         let noun = if lacking.len() == 1 { "Node" } else { "Nodes" };
@@ -104,28 +102,27 @@ impl Records {
 
     fn stalled_tasks(&self, progress: &mut Progress, now_ms: u64) -> Option<Warning> {
         // The leader changes only tasks that no daemon has claimed, except when it cancels one.
-        let claimed = self.named::<Task>().filter(|(_, task)| task.claims > 0);
-        let version = claimed.map(|(name, _)| self.version::<Task>(name)).max().unwrap_or(0);
+        let claimed = self.tasks.values().filter(|task| task.attempts.claims > 0);
+        let version = claimed.map(|task| task.version).max().unwrap_or(0);
         if version > progress.version {
             *progress = Progress { version, seen_ms: now_ms };
         }
         let is_pausing =
-            self.pending_tasks().any(|task| task.state == TaskState::Queued && task.failures > 0);
+            self.pending_tasks().any(|task| task.state() == JobState::Queued && task.attempts.failures > 0);
         let limit = if is_pausing { RETRY_STALLED_AFTER_MS } else { STALLED_AFTER_MS };
         let since = |task: &Task| task.created_ms.max(progress.seen_ms);
         let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
         summarize(stalled.map(|task| {
-            let text =
-                format!("No backup daemon is working on job {} ({})", task.id.job(), task.work.describe());
+            let text = format!("No backup daemon is working on job {} ({})", task.id, task.work.describe());
             let action = "on each node: systemctl start blockd-backup";
             Warning::new(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
         }))
     }
 
     fn waiting_tasks(&self) -> Option<Warning> {
-        summarize(self.pending_tasks().filter(|task| task.waits > 0).filter_map(|task| {
+        summarize(self.pending_tasks().filter(|task| task.attempts.waits > 0).filter_map(|task| {
             let failure = task.failure.as_ref()?;
-            let id = task.id.job();
+            let id = task.id;
             let repository =
                 task.work.repository().map(|name| format!(", repository {name}")).unwrap_or_default();
             let text =
@@ -183,11 +180,16 @@ impl Records {
         let lagging = self.named::<Standby>().filter(|(_, standby)| standby.is_lagging(now_ms));
         summarize(lagging.map(|(name, standby)| {
             if standby.replaced {
-let text = format!("Standby {name} is no longer updated, because its name now belongs to another volume");
-let action = format!("to follow that one: blockctl standby remove {name}, rename the volume, and add the standby again");
-return Warning::new(health_codes::STANDBY_LAGGING, text, action);
-}
-let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
+                let text = format!(
+                    "Standby {name} is no longer updated, because its name now belongs to another volume"
+                );
+                let action = format!(
+                    "to follow that one: blockctl standby remove {name}, rename the volume, and add the \
+                     standby again"
+                );
+                return Warning::new(health_codes::STANDBY_LAGGING, text, action);
+            }
+            let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
             let limit = format_ms(standby.max_lag_ms);
             let (cause, action) = match &standby.failure {
                 Some(failure) => {
@@ -206,7 +208,7 @@ let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
     fn cold_conflicts(&self) -> Option<Warning> {
         let mut cold = Vec::from_iter(self.values::<ColdVolume>());
         cold.sort_by_key(|cold| cold.since_ms);
-        summarize(cold.iter().filter(|cold| cold.state == ColdState::Conflict).map(|cold| {
+        summarize(cold.iter().filter(|cold| cold.state() == ColdState::Conflict).map(|cold| {
             let text = format!("Volume {} has been used although its data is in the cold tier", cold.volume);
             let action = "stop its guest, and see blockctl explain TIER_CONFLICT";
             Warning::new(health_codes::TIER_CONFLICT, text, action)

@@ -9,50 +9,40 @@
 //!
 //! See `docs/decisions/0024-zeroes-and-hidden-layers.md`.
 
-use crate::core::branches::rows::Phase;
-use crate::core::jobs::rows::{JobKind, JobState};
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;
+use crate::stored::branch_job::BranchWork;
+use crate::stored::{BranchJob, Consolidate, Consolidation, Phase};
 use proto::{BranchId, Level};
+use schema::v1::{JobKind, JobState};
 
 impl MetaState {
-    /// Aborts an obsolete consolidation and starts a due one. Returns whether it did either.
-    pub(crate) fn apply_consolidate(&mut self, at: u64, branch: BranchId) -> bool {
-        let obsolete = self.has_obsolete_consolidation(branch);
-        if obsolete {
-            self.end_job(at, branch, JobState::Aborted);
-        }
-        let Some(kind) = self.due_consolidation(branch) else { return obsolete };
-        self.start_job(at, branch, self.branch_name(branch), kind);
-        true
-    }
-
     /// Returns whether a consolidation is running on the branch.
     pub fn is_consolidating(&self, branch: BranchId) -> bool {
-        self.running_job(branch)
-            .is_some_and(|job| matches!(self.jobs[&job].kind, JobKind::Consolidate { .. }))
+        self.running_job(branch).is_some_and(|job| self.jobs[&job].kind() == JobKind::Consolidate)
     }
 
     /// Returns whether the branch is being consolidated onto a view that has since been deleted.
     pub fn has_obsolete_consolidation(&self, branch: BranchId) -> bool {
-        self.running_job(branch).is_some_and(|job| match self.jobs[&job].kind {
-            JobKind::Consolidate { onto: Some(onto) } => {
+        match self.branch_work(branch) {
+            Some(BranchWork::Consolidate(Consolidation { onto: Some(onto) })) => {
                 !self.retained(onto.branch).contains(onto.generation)
             }
             _ => false,
-        })
+        }
     }
 
     /// Returns the consolidation that the branch should start now, if any.
-    pub fn due_consolidation(&self, branch: BranchId) -> Option<JobKind> {
+    pub fn due_consolidation(&self, branch: BranchId) -> Option<BranchWork> {
         let row = self.branches.get(&branch)?;
         let due = self.is_hidden_layer(row.parent_link()?)
             && self.is_live(branch)
-            && row.phase == Phase::Ready
+            && row.phase() == Phase::Ready
             && self.running_job(branch).is_none()
             && !self.has_frozen(row.volume)
             && self.views_expire(branch)
             && !self.consolidation_was_cancelled(branch);
-        due.then(|| JobKind::Consolidate { onto: self.first_shared_ancestor(branch) })
+        due.then(|| BranchWork::Consolidate(Consolidation { onto: self.first_shared_ancestor(branch) }))
     }
 
     /// Returns whether only one fork uses the view, and no newer view of its branch shares its data.
@@ -91,9 +81,30 @@ impl MetaState {
     }
 
     fn consolidation_was_cancelled(&self, branch: BranchId) -> bool {
-        let last = self.jobs.values().rfind(|job| job.branch == branch);
-        last.is_some_and(|job| {
-            matches!(job.kind, JobKind::Consolidate { .. }) && job.state == JobState::Cancelled
-        })
+        let last = self
+            .jobs
+            .values()
+            .rfind(|row| row.work.get::<BranchJob>().is_some_and(|job| job.branch == branch));
+        last.is_some_and(|row| row.kind() == JobKind::Consolidate && row.state() == JobState::Cancelled)
+    }
+}
+
+impl Apply for Consolidate {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Aborts an obsolete consolidation and starts a due one. Returns whether it did either.
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let branch = self.branch;
+        let obsolete = state.has_obsolete_consolidation(branch);
+        if obsolete {
+            state.end_job(at, branch, JobState::Aborted);
+        }
+        let Some(work) = state.due_consolidation(branch) else { return obsolete };
+        state.start_job(at, branch, state.branch_name(branch), work);
+        true
     }
 }

@@ -7,9 +7,9 @@
 mod commands;
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::Consolidate;
 use proto::control::JobBlocker;
 use proto::{BranchId, JobId, LogIndex, Span, Time};
 use std::collections::BTreeMap;
@@ -81,7 +81,7 @@ impl Core {
         own.pending = !running.is_empty() || !changes.is_empty();
         own.parked = parked;
         for branch in changes {
-            self.propose_internal(ProposalKey::Consolidate(branch), Op::Consolidate { branch });
+            self.propose_internal(ProposalKey::Consolidate(branch), Consolidate { branch }.into());
         }
     }
 

@@ -8,21 +8,22 @@
 //! A session can therefore act on any seal notification, however late it arrives, and every command here is
 //! idempotent.
 
-use crate::core::branches::rows::{
-    Phase, PolicyId, PolicyOrigin, RewindPoint, Seal, Snapshot, SnapshotState,
-};
+use crate::core::branches::snapshots::check_protection;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::SnapshotItem;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_labels, check_name};
 use crate::core::hooks::Fact;
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
-use crate::features::snapshots::commands::check_protection;
 use crate::state::MetaState;
+use crate::stored::{
+    AbortedSealFlushed, Phase, RewindPoint, RunOrigin, Seal, SealAbort, Sealed, Snapshot, SnapshotCreate,
+    SnapshotItem, SnapshotState, SnapshotsStarted, ViewId,
+};
 use proto::control::{MetaRefusal, MetaResponse};
-use proto::{BranchId, Epoch, Generation};
+use proto::{BranchId, Epoch, Generation, ScheduleId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1::SnapshotPurpose;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of snapshots of one volume.
@@ -35,33 +36,28 @@ pub(crate) enum SnapshotOwner {
     ForkPoint,
     /// The run of a policy that is attached to all of the volumes.
     Policy {
-        policy: PolicyId,
+        policy: ScheduleId,
         slot_ms: u64,
     },
     /// The rewind point of the minute that starts at this time.
     History(u64),
 }
 
+impl SnapshotOwner {
+    fn purpose(self) -> SnapshotPurpose {
+        match self {
+            SnapshotOwner::Operator => SnapshotPurpose::Manual,
+            SnapshotOwner::ForkPoint => SnapshotPurpose::ForkPoint,
+            SnapshotOwner::Policy { .. } => SnapshotPurpose::Scheduled,
+            SnapshotOwner::History(_) => SnapshotPurpose::Rewind,
+        }
+    }
+}
+
 /// The maximum number of volumes in a snapshot group.
 pub const GROUP_MAX: usize = 256;
 
 impl MetaState {
-    pub(crate) fn apply_snapshot_create(
-        &mut self,
-        at: u64,
-        items: &[SnapshotItem],
-        labels: &BTreeMap<String, String>,
-        protect_until_ms: u64,
-    ) -> Result<AdminResponse, AdminRefusal> {
-        check_labels(labels)?;
-        check_protection(at, protect_until_ms)?;
-        for item in items {
-            check_name(&item.name)?;
-            self.check_snapshot_with_features(item.volume, labels)?;
-        }
-        self.begin_seal(at, items, labels, protect_until_ms, SnapshotOwner::Operator)
-    }
-
     /// Starts sealing the given volumes. If all of them are cleanly detached, the seal completes immediately.
     pub(crate) fn begin_seal(
         &mut self,
@@ -70,10 +66,9 @@ impl MetaState {
         labels: &BTreeMap<String, String>,
         protect_until_ms: u64,
         owner: SnapshotOwner,
-    ) -> Result<AdminResponse, AdminRefusal> {
+    ) -> Decision {
         let branches: BTreeSet<BranchId> = items.iter().map(|i| i.branch).collect();
         let minute_ms = if let SnapshotOwner::History(minute_ms) = owner { Some(minute_ms) } else { None };
-        let hidden = owner == SnapshotOwner::ForkPoint || minute_ms.is_some();
         if items.is_empty() || items.len() > GROUP_MAX || branches.len() != items.len() {
             return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
         }
@@ -97,17 +92,17 @@ impl MetaState {
                 name: item.name.clone(),
                 id: item.id,
                 size: row.geometry.size,
-                state: SnapshotState::Sealing,
+                state: SnapshotState::Sealing.into(),
                 group,
                 labels: labels.clone(),
                 protect_until_ms,
                 protect_until_uptime_ms,
                 created_ms: at,
-                hidden,
+                purpose: owner.purpose().into(),
                 policy: match owner {
                     SnapshotOwner::Policy { policy, slot_ms } => {
-                        let binding = self.policy_bindings[&(item.volume, policy)].attached;
-                        Some(PolicyOrigin { policy, binding, slot_ms })
+                        let binding = self.schedule_runs[&(item.volume, policy)].attached;
+                        Some(RunOrigin { schedule: policy, binding, slot_ms })
                     }
                     _ => None,
                 },
@@ -122,7 +117,6 @@ impl MetaState {
             self.index.add_snapshot((item.branch, generation), &snapshot);
             self.snapshots.insert((item.branch, generation), snapshot);
             self.index.sealing.insert(item.branch);
-            self.mark_dirty(Key::Snapshot(item.branch, generation));
             self.views_changed(item.branch);
             (item.branch, generation, drained)
         });
@@ -130,8 +124,9 @@ impl MetaState {
         if started.iter().all(|(.., drained)| *drained) {
             self.finish_seal(at, &branches);
         }
-        let keys = started.into_iter().map(|(b, g, _)| (b, g)).collect();
-        Ok(AdminResponse::SnapshotsStarted { keys })
+        let views =
+            started.into_iter().map(|(branch, generation, _)| ViewId { branch, generation }).collect();
+        Ok(AdminResponse::of(&SnapshotsStarted { views }))
     }
 
     /// Checks that the volume can start a seal for this snapshot now.
@@ -146,7 +141,7 @@ impl MetaState {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name: full });
         }
         let row = &self.branches[&item.branch];
-        if row.phase == Phase::Creating {
+        if row.phase() == Phase::Creating {
             return Err(AdminRefusal::NotReady { name: name() });
         }
         if row.sealing.is_some() {
@@ -159,44 +154,6 @@ impl MetaState {
             return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
         }
         Ok(())
-    }
-
-    /// Handles a session's report that a generation is drained and flushed. The response is the branch's
-    /// current views, whether or not the report was accepted.
-    pub(crate) fn apply_sealed(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        epoch: Epoch,
-        generation: Generation,
-    ) -> MetaResponse {
-        let Some(row) = self.branches.get(&branch) else {
-            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
-        };
-        let current = row.epoch == epoch && row.session.is_some();
-        if current && row.sealing.is_some_and(|s| s.generation == generation) {
-            self.drained(at, branch);
-        }
-        self.current_views(branch)
-    }
-
-    /// Handles a session's report that it has drained and flushed a generation whose seal was aborted.
-    pub(crate) fn apply_aborted_seal_flushed(
-        &mut self,
-        branch: BranchId,
-        epoch: Epoch,
-        generation: Generation,
-    ) -> MetaResponse {
-        let row = self.branches.get_mut(&branch).filter(|b| b.epoch == epoch && b.session.is_some());
-        if let Some(row) = row.filter(|b| b.is_left_unsealed(generation)) {
-            row.unsealed = Generation(generation.0 + 1);
-            if row.unsealed == row.generation {
-                self.index.unclosed.remove(&branch);
-            }
-            self.queue_retention_lists(branch);
-            self.views_changed(branch);
-        }
-        self.current_views(branch)
     }
 
     /// Handles a clean detach, which implies that all generations below the head are drained and flushed.
@@ -222,7 +179,6 @@ impl MetaState {
         }
         seal.drained = true;
         let group = seal.group;
-        self.mark_dirty(Key::Branch(branch));
         let all = self.seal_group(branch, group);
         let is_drained = |b: &BranchId| self.branches[b].sealing.is_some_and(|s| s.drained);
         if all.iter().all(is_drained) {
@@ -250,15 +206,14 @@ impl MetaState {
             let sealed_in = if row.guest().is_some() { Epoch::default() } else { row.epoch };
             let key = (*branch, seal.generation);
             let snapshot = self.snapshots.get_mut(&key).expect("a seal has a snapshot");
-            snapshot.state = SnapshotState::Sealed;
+            snapshot.set_state(SnapshotState::Sealed);
             snapshot.sealed_in = sealed_in;
             self.index.sealing.remove(branch);
-            self.mark_dirty(Key::Snapshot(key.0, key.1));
             self.queue_retention_lists(*branch);
             self.views_changed(*branch);
             let s = &self.snapshots[&key];
             origin.extend(s.policy.map(|origin| (s.volume, origin)));
-            if !s.hidden {
+            if !s.is_hidden() {
                 names.push(self.snapshot_name(key.0, key.1));
             }
             self.announce(Fact::Sealed(key));
@@ -283,7 +238,7 @@ impl MetaState {
             self.index.sealing.remove(&branch);
             let s = &self.snapshots[&(branch, seal.generation)];
             let run = s.policy.map(|origin| (s.volume, origin));
-            if !s.hidden {
+            if !s.is_hidden() {
                 names.push(self.snapshot_name(branch, seal.generation));
             }
             if let Some((volume, origin)) = run {
@@ -300,8 +255,88 @@ impl MetaState {
 
     /// Records that the branch's generations changed, so that its session and the planner are notified.
     pub(crate) fn views_changed(&mut self, branch: BranchId) {
-        self.mark_dirty(Key::Branch(branch));
         self.record_change(Change::Views(branch));
         self.record_change(Change::Branch(branch));
+    }
+}
+
+impl Apply for SnapshotCreate {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        // `begin_seal` checks the hold of each volume.
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let SnapshotCreate { ref items, ref labels, protect_until_ms } = *self;
+        check_labels(labels)?;
+        check_protection(at, protect_until_ms)?;
+        for item in items {
+            check_name(&item.name)?;
+            state.check_snapshot_with_features(item.volume, labels)?;
+        }
+        state.begin_seal(at, items, labels, protect_until_ms, SnapshotOwner::Operator)
+    }
+
+    fn request_text(&self, state: &MetaState) -> Option<String> {
+        let names = self.items.iter().map(|item| format!("{}@{}", state.branch_name(item.branch), item.name));
+        Some(format!("snapshot {}", Vec::from_iter(names).join(", ")))
+    }
+}
+
+impl Apply for Sealed {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Handles a session's report that a generation is drained and flushed. The response is the branch's
+    /// current views, whether or not the report was accepted.
+    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+        let Sealed { branch, epoch, generation } = *self;
+        let Some(row) = state.branches.get(&branch) else {
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
+        };
+        let current = row.epoch == epoch && row.session.is_some();
+        if current && row.sealing.is_some_and(|s| s.generation == generation) {
+            state.drained(at, branch);
+        }
+        state.current_views(branch)
+    }
+}
+
+impl Apply for SealAbort {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        state.apply_seal_abort(at, self.branch, self.generation)
+    }
+}
+
+impl Apply for AbortedSealFlushed {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> MetaResponse {
+        let AbortedSealFlushed { branch, epoch, generation } = *self;
+        let row = state.branches.get_mut(&branch).filter(|b| b.epoch == epoch && b.session.is_some());
+        if let Some(row) = row.filter(|b| b.is_left_unsealed(generation)) {
+            row.unsealed = Generation(generation.0 + 1);
+            if row.unsealed == row.generation {
+                state.index.unclosed.remove(&branch);
+            }
+            state.queue_retention_lists(branch);
+            state.views_changed(branch);
+        }
+        state.current_views(branch)
     }
 }

@@ -6,13 +6,12 @@
 //!
 //! Nothing here needs to survive a leader change: the hosts thaw, and the snapshots stay unmarked.
 
-use crate::core::branches::rows::SnapshotState;
 use crate::core::calls::ids::{Proposal, ProposalKey, Token};
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::{SnapshotLabel, SnapshotState};
 use proto::control::SessionKind;
-use proto::{BranchId, Generation, Span, Time, VolumeId};
+use proto::{BranchId, Generation, SortedSet, Span, Time, VolumeId};
 use schema::v1::{self, FreezeState};
 use std::collections::BTreeMap;
 
@@ -243,15 +242,15 @@ impl Core {
         let mut later = state
             .snapshots()
             .range((target.branch, target.generation)..=(target.branch, Generation(u32::MAX)));
-        let Some((&(branch, generation), snapshot)) = later.find(|(_, snapshot)| snapshot.id == target.id)
+        let Some((&(branch, generation), snapshot)) = later.find(|(_, snapshot)| snapshot.id.0 == target.id)
         else {
             round.phase = Phase::Ended;
             return;
         };
         let key = ProposalKey::Quiesced(branch);
         match round.phase {
-            Phase::Sealing(_) if snapshot.state == SnapshotState::Sealed => {
-                round.phase = if snapshot.hidden { Phase::Ended } else { Phase::Thawing(target) };
+            Phase::Sealing(_) if snapshot.state() == SnapshotState::Sealed => {
+                round.phase = if snapshot.is_hidden() { Phase::Ended } else { Phase::Thawing(target) };
                 round.ordered = self.now;
             }
             Phase::Confirmed(_) => {
@@ -259,7 +258,7 @@ impl Core {
                 let name = snapshot.name.clone();
                 self.propose_internal(
                     key,
-                    Op::SnapshotLabel { branch, generation, name, set, remove: Default::default() },
+                    SnapshotLabel { branch, generation, name, set, remove: SortedSet::new() }.into(),
                 );
                 round.phase = Phase::Marking(target);
             }

@@ -11,9 +11,10 @@ pub(crate) mod freeze;
 
 use crate::core::calls::call::{Call, Reply};
 use crate::core::calls::ids::{Proposal, ProposalKey};
-use crate::core::commands::command::{Op, SnapshotItem};
+use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::{SealAbort, SnapshotItem};
 use proto::control::SessionState;
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, Generation, LogIndex, Span, Time};
@@ -83,7 +84,7 @@ impl Core {
         let proposal = self.propose_for_admin(call.token, call.id, op);
         self.seals.proposed.insert(proposal, items.iter().map(|item| item.branch).collect());
         for item in items {
-            self.use_freeze(state, item.volume, item.id);
+            self.use_freeze(state, item.volume, item.id.0);
         }
         Ok(Reply::Later)
     }
@@ -91,7 +92,7 @@ impl Core {
     /// Returns whether any of the snapshots may still be marked as quiesced.
     pub(crate) fn awaits_mark(&self, state: &MetaState, keys: &[Key]) -> bool {
         let mut rows = keys.iter().filter_map(|key| state.snapshots().get(key));
-        rows.any(|row| self.freezes.is_undecided(row.volume, row.id))
+        rows.any(|row| self.freezes.is_undecided(row.volume, row.id.0))
     }
 
     /// Returns a temporary reason why the snapshots cannot be proposed yet. Requests sessions for group
@@ -173,7 +174,7 @@ impl Core {
             let group = state.branches().get(&branch).and_then(|r| r.sealing).and_then(|s| s.group);
             // One command aborts the whole group.
             if group.is_none_or(|g| groups.insert(g)) {
-                self.propose_internal(ProposalKey::Seal(branch), Op::SealAbort { branch, generation });
+                self.propose_internal(ProposalKey::Seal(branch), SealAbort { branch, generation }.into());
             }
         }
     }

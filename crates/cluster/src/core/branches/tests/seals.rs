@@ -3,10 +3,11 @@
 //!
 //! See `docs/internals/consistency.md#snapshots`.
 
+use crate::stored::{RetentionListsAcked, SealAbort, Sealed, SnapshotState};
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::message_of;
 use crate::testing::requests::snapshot_name;
-use crate::{AdminRefusal, AdminResponse, Op, Request, ServiceEvent, SnapshotState, Token};
+use crate::{AdminRefusal, AdminResponse, Op, Request, ServiceEvent, Token};
 use proto::control::SessionKind;
 use proto::{BranchId, Generation, NodeId, Span};
 use schema::{rpc, v1};
@@ -54,8 +55,7 @@ fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
     fleet.start(3);
     fleet.run(Span::secs(30));
     assert!(fleet.nodes.values().all(|n| n.lists == 0 && n.views == 0));
-    let new =
-        |o: &&Op| matches!(o, Op::RetentionListsAcked { .. } | Op::Sealed { .. } | Op::SealAbort { .. });
+    let new = |o: &&Op| o.is::<RetentionListsAcked>() || o.is::<Sealed>() || o.is::<SealAbort>();
     assert_eq!(fleet.log.iter().filter(new).count(), 0);
 }
 
@@ -97,7 +97,7 @@ fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
     detach_uncleanly(&mut fleet, 1, branch);
     let token = fleet.begin(900, create(&["v@a"]));
     let took = fleet.until("sealed", 5, |fleet| {
-        fleet.state.snapshots().values().all(|s| s.state == SnapshotState::Sealed)
+        fleet.state.snapshots().values().all(|s| s.state() == SnapshotState::Sealed)
     });
     assert!(took < Span::secs(1), "{took:?}");
     assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
@@ -195,7 +195,7 @@ fn a_group_is_sealed_together_or_aborted_after_five_seconds() {
     assert!((ms(4_800)..=ms(5_200)).contains(&took), "{took:?}");
     let names = vec!["x".into(), "y".into(), "z".into()];
     assert_eq!(take_response(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { names })));
-    assert_eq!(fleet.log.iter().filter(|o| matches!(o, Op::SealAbort { .. })).count(), 1);
+    assert_eq!(fleet.log.iter().filter(|o| o.is::<SealAbort>()).count(), 1);
     assert_eq!(fleet.state.snapshots().len(), 3);
 }
 

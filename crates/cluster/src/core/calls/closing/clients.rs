@@ -2,9 +2,9 @@
 
 use crate::core::calls::call::Call;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use crate::stored::Clients;
 use proto::control::clients::OpenView;
 use proto::{BranchId, NodeId, Span};
 use schedule::calendar::HOUR;
@@ -22,10 +22,10 @@ impl Core {
         if call.is_dry_run {
             // The real call gives up one client after another. Here, each round would cost a copy of the state.
             report.views.clear();
-            self.assume(call.token, Op::Clients { node, report });
+            self.assume(call.token, Clients { node, report }.into());
         } else {
             report.views.remove(&view);
-            self.propose_internal(ProposalKey::Clients(node), Op::Clients { node, report });
+            self.propose_internal(ProposalKey::Clients(node), Clients { node, report }.into());
         }
         true
     }

@@ -11,11 +11,11 @@
 mod clients;
 
 use crate::core::calls::call::Call;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
 use crate::core::placement::planner::GUEST_GRACE;
 use crate::core::sessions::in_use::Part;
 use crate::state::MetaState;
+use crate::stored::Detach;
 use proto::control::SessionState;
 use proto::limits::DISCONNECT_NOTICE_DELAY;
 use proto::{BranchId, NodeId, Span, Time, VolumeId};
@@ -73,7 +73,7 @@ impl Core {
         for &branch in branches {
             let row = &state.branches()[&branch];
             if row.guest().is_some_and(|guest| self.has_lost_guests(state, guest.node)) {
-                self.assume(call.token, Op::Detach { branch, epoch: row.epoch, clean: true });
+                self.assume(call.token, Detach { branch, epoch: row.epoch, clean: true }.into());
             }
         }
     }

@@ -1,6 +1,5 @@
 //! The options that demand more of the caller than their call does.
 
-use crate::features::projects::Owner;
 use crate::testing::MIB;
 use crate::testing::fleet::{Fleet, user};
 use crate::testing::requests::{
@@ -13,6 +12,7 @@ use crate::{Caller, Request};
 use errors::ErrorCode;
 use proto::JobId;
 use schema::roles::Role;
+use schema::rows::Owner;
 use schema::{rpc, v1};
 
 const SAFETY: &str = "before-rollback-1";

@@ -1,7 +1,7 @@
 //! All wall clocks jump together, forwards or backwards, and no timer is misled.
 
 use crate::AdminRefusal;
-use crate::testing::DONE;
+use crate::testing::done;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     attach_policy_request, delete_request, delete_snapshot_request, policy_request, snapshot_message,
@@ -112,7 +112,7 @@ fn a_jump_does_not_end_a_protection() {
         "that would shorten it"
     );
     fleet.run(Span::secs(4 * 60));
-    assert_eq!(fleet.admin(delete()), DONE);
+    assert_eq!(fleet.admin(delete()), done());
 }
 
 #[test]

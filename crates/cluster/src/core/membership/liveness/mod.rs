@@ -13,16 +13,18 @@
 
 pub(crate) mod speed;
 
-use crate::core::branches::rows::Phase;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
+use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::core::membership::flapping::hold_down;
-use crate::core::membership::rows::DownCause;
 use crate::state::MetaState;
+use crate::stored::{
+    DriveDown, DriveFill, DriveGrown, DriveUp, LossAcceptanceExpired, NodeDown, NodeUp, Phase, Release,
+};
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{DriveStatus, SessionState, SessionStatus, WatchUpdate};
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, NodeId, ProcessNumber, Span, Time};
+use schema::rows::DownCause;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A session is released if its own node's heartbeats omit it for this long.
@@ -213,7 +215,10 @@ impl Core {
         }
         if node.down.is_none() && (silent || isolated) {
             let cause = if silent { DownCause::NoHeartbeat } else { DownCause::Isolated };
-            self.propose_internal(ProposalKey::Node(id), Op::NodeDown { node: id, expected_changes, cause });
+            self.propose_internal(
+                ProposalKey::Node(id),
+                NodeDown { node: id, expected_changes, cause: cause.into() }.into(),
+            );
             return;
         }
         let Some(heartbeat) = heartbeat.filter(|h| self.now.since(h.at) < period) else { return };
@@ -225,7 +230,10 @@ impl Core {
         let back =
             node.down.is_some() && isolated_since.is_none() && self.hold_down_left(state, id).is_none();
         if process >= node.process && (back || (node.down.is_none() && process > node.process)) {
-            self.propose_internal(ProposalKey::Node(id), Op::NodeUp { node: id, expected_changes, process });
+            self.propose_internal(
+                ProposalKey::Node(id),
+                NodeUp { node: id, expected_changes, process }.into(),
+            );
         }
     }
 
@@ -257,14 +265,17 @@ impl Core {
                 if drive.down.is_some() && !drive.rolled_back {
                     self.propose_internal(
                         ProposalKey::Drive(id),
-                        Op::DriveUp { drive: id, expected_changes },
+                        DriveUp { drive: id, expected_changes }.into(),
                     );
                 }
                 continue;
             }
             let since = *self.liveness.unserved_since.entry(id).or_insert(now);
             if drive.down.is_none() && (failed || now.since(since) >= period) {
-                self.propose_internal(ProposalKey::Drive(id), Op::DriveDown { drive: id, expected_changes });
+                self.propose_internal(
+                    ProposalKey::Drive(id),
+                    DriveDown { drive: id, expected_changes }.into(),
+                );
             }
         }
     }
@@ -272,19 +283,20 @@ impl Core {
     /// Commits changes of the capacity and usage level of the node's drives, so that they get an event and a timestamp.
     fn check_drive_usage(&mut self, state: &MetaState, node: NodeId) {
         let Some(heartbeat) = self.liveness.heartbeats.get(&node) else { return };
-        let mut crossed = Vec::new();
+        let mut crossed: Vec<(DriveId, Op)> = Vec::new();
         for d in heartbeat.drives.iter().filter(|d| d.serving && !d.failed && d.capacity > 0) {
             let Some(row) = state.drives().get(&d.drive).filter(|r| r.node == node) else { continue };
             if row.has_grown_to(d.capacity) {
-                crossed.push((d.drive, Op::DriveGrown { drive: d.drive, capacity: d.capacity }));
+                crossed.push((d.drive, DriveGrown { drive: d.drive, capacity: d.capacity }.into()));
             }
-            let was = row.fill.map(|(f, _)| f);
+            let was = row.fill.map(|filled| filled.level());
             let percent = d.used.saturating_mul(100).div_ceil(d.capacity);
             let fill = state.settings().fill(percent, was);
             if fill != was {
-                let percent = u8::try_from(percent).unwrap_or(100);
+                let fill = fill.map(i32::from);
+                let percent = u8::try_from(percent).map_or(100, u32::from);
                 let expected_changes = row.changes;
-                crossed.push((d.drive, Op::DriveFill { drive: d.drive, expected_changes, fill, percent }));
+                crossed.push((d.drive, DriveFill { drive: d.drive, expected_changes, fill, percent }.into()));
             }
         }
         for (drive, op) in crossed {
@@ -326,7 +338,8 @@ impl Core {
                 // The session may have missed the seal. A duplicate notification is harmless.
                 self.send_views(state, branch);
             }
-            if row.is_some_and(|r| !ended && r.phase != Phase::Creating && reported.size != r.geometry.size) {
+            if row.is_some_and(|r| !ended && r.phase() != Phase::Creating && reported.size != r.geometry.size)
+            {
                 self.send_size(state, branch);
             }
             if row.is_some_and(|r| !ended && reported.settings_revision < r.settings_revision) {
@@ -339,7 +352,7 @@ impl Core {
             if row.is_some_and(|r| !ended && r.loss_accepted && reported.state == SessionState::Serving) {
                 self.propose_internal(
                     ProposalKey::Branch(branch),
-                    Op::LossAcceptanceExpired { branch, epoch },
+                    LossAcceptanceExpired { branch, epoch }.into(),
                 );
             }
             if ended {
@@ -358,7 +371,10 @@ impl Core {
             }
             let since = *self.liveness.absent_since.entry(key).or_insert(now);
             if now.since(since) >= RELEASE_AFTER {
-                self.propose_internal(ProposalKey::Branch(branch), Op::Release { branch, epoch: row.epoch });
+                self.propose_internal(
+                    ProposalKey::Branch(branch),
+                    Release { branch, epoch: row.epoch }.into(),
+                );
             }
         }
         self.liveness.absent_since.retain(|(b, e), _| state.branches().get(b).is_some_and(|r| r.epoch == *e));

@@ -1,10 +1,9 @@
 //! Marks drives as slow from the flush latencies in the heartbeats, and warns of the volumes that they slow down.
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
-use crate::core::placement::pools::PoolOp;
 use crate::state::MetaState;
+use crate::stored::DriveSlowSet;
 use errors::health_codes;
 use proto::text::{abbreviate, count};
 use proto::{DriveId, Span};
@@ -43,8 +42,8 @@ impl Core {
                 }
                 _ => {}
             }
-            let op = PoolOp::SetSlow { drive, slow: !state.is_slow(drive) };
-            self.propose_internal(ProposalKey::Drive(drive), Op::Pools(op));
+            let op = DriveSlowSet { drive, slow: !state.is_slow(drive) };
+            self.propose_internal(ProposalKey::Drive(drive), op.into());
         }
     }
 }

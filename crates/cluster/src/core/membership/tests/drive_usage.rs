@@ -1,13 +1,13 @@
 //! Drive usage thresholds: health checks, events, the limit sent to nodes, and the effect on snapshot
 //! policies.
 
-use crate::Op;
+use crate::stored::DriveFill;
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{attach_policy_request, policy_request, setting_request};
 use proto::control::WatchUpdate;
 use proto::{NodeId, Span};
 use schema::rpc;
-use schema::v1::Health;
+use schema::v1::{Health, JobKind};
 
 /// One percent of a fake drive's capacity, in bytes.
 const PERCENT: u64 = (1 << 40) / 100;
@@ -57,7 +57,7 @@ fn each_usage_threshold_is_reported_once() {
     ];
     assert_eq!(events(&mut fleet), wanted);
     // Only a change of level is written to the log.
-    let fills = fleet.log.iter().filter(|op| matches!(op, Op::DriveFill { .. })).count();
+    let fills = fleet.log.iter().filter(|op| op.is::<DriveFill>()).count();
     assert_eq!(fills, 4);
 }
 
@@ -118,5 +118,5 @@ fn growth_is_recorded_once_from_a_heartbeat_or_from_the_mount_after_a_crash() {
     fleet.run(Span::secs(3));
     assert_eq!([1, 2, 3].map(|n| fleet.state.drives()[&drive(n)].capacity >> 40), [2, 3, 1]);
     assert_eq!(fleet.event_messages("DriveGrown").len(), 2);
-    assert!(fleet.state.jobs().values().any(|job| job.kind == crate::JobKind::Balance));
+    assert!(fleet.state.jobs().values().any(|job| job.kind() == JobKind::Balance));
 }

@@ -4,26 +4,31 @@
 //! commands.
 
 use crate::core::commands::event::EventKind;
-use crate::core::membership::rows::DownCause;
 use crate::features::access;
+use crate::stored::{
+    DriveAdd, DriveDown, DriveMounted, DriveRemove, DriveRetire, DriveUp, EnrolledMetad, JobStarted, NodeAdd,
+    NodeAdded, NodeDown, NodeReadmit, NodeRegister, NodeRemove, NodeRename, NodeUp, StoredAuthority,
+    VolumeDelete,
+};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, Op};
+use crate::{AdminRefusal, AdminResponse};
 use errors::ErrorCode;
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse};
-use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber};
+use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber, PublicKeyId};
 use schema::refusal::ObjectKind;
+use schema::rows::DownCause;
 
 #[test]
 fn a_node_is_known_by_its_identity() {
     let mut world = World::with_nodes(1);
-    let join = |name: &str, identity| Op::NodeAdd {
+    let join = |name: &str, identity| NodeAdd {
         name: name.into(),
         zone: "z1".into(),
         address: "10.9.9.9:1".into(),
-        identity,
+        identity: PublicKeyId(identity),
     };
-    let b = AdminResponse::NodeAdded { node: NodeId(2), cluster: ClusterId(77) };
+    let b = AdminResponse::of(&NodeAdded { node: NodeId(2), cluster: ClusterId(77) });
     assert_eq!(world.admin(join("b", 2)), Ok(b.clone()));
     assert_eq!(world.admin(join("b", 2)), Ok(b), "the same node may join again");
     assert_eq!(
@@ -41,14 +46,14 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     let mut world = World::with_nodes(1);
     let add = |name| node_add_op(name, "127.0.0.1:0", 0);
     let node = NodeId(2);
-    let register = |identity, address: &str, process| Op::NodeRegister {
+    let register = |identity, address: &str, process| NodeRegister {
         node,
         zone: String::new(),
         address: address.into(),
-        identity,
+        identity: PublicKeyId(identity),
         process: ProcessNumber(process),
     };
-    let known = AdminResponse::NodeAdded { node, cluster: ClusterId(77) };
+    let known = AdminResponse::of(&NodeAdded { node, cluster: ClusterId(77) });
     assert_eq!(world.admin(register(5, "a:1", 1)), err_not_found(ObjectKind::Node, "n2"));
     assert_eq!(world.admin(add("b")), Ok(known.clone()));
     assert_eq!(world.admin(add("b")), err_exists(ObjectKind::Node, "b"), "identity 0 never matches");
@@ -90,7 +95,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
         ErrorCode::NODE_ID_IN_USE,
         "a superseded process is refused"
     );
-    assert_eq!(world.state.nodes()[&node].identity, 5);
+    assert_eq!(world.state.nodes()[&node].identity, PublicKeyId(5));
 }
 
 #[test]
@@ -98,15 +103,15 @@ fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one
     let mut world = World::with_nodes(1);
     let node = NodeId(1);
     let join = |identity| node_add_op("node-1", "new:1", identity);
-    let old_host = || Op::NodeRegister {
+    let old_host = || NodeRegister {
         node,
         zone: String::new(),
         address: "old:1".into(),
-        identity: 1,
+        identity: PublicKeyId(1),
         process: ProcessNumber(500),
     };
     assert_eq!(
-        world.refusal_code(Op::NodeReadmit { node }),
+        world.refusal_code(NodeReadmit { node }),
         ErrorCode::READMIT_WHILE_UP,
         "a live host keeps its node"
     );
@@ -116,10 +121,10 @@ fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one
         ErrorCode::NODE_ID_IN_USE,
         "being down does not release the node"
     );
-    assert_eq!(world.admin(Op::NodeReadmit { node }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(NodeReadmit { node }), Ok(AdminResponse::Done));
     assert_eq!(world.refusal_code(old_host()), ErrorCode::NODE_ID_IN_USE);
     for _retry in 0..2 {
-        assert_eq!(world.admin(join(8)), Ok(AdminResponse::NodeAdded { node, cluster: ClusterId(77) }));
+        assert_eq!(world.admin(join(8)), Ok(AdminResponse::of(&NodeAdded { node, cluster: ClusterId(77) })));
     }
     assert_eq!([world.refusal_code(join(9)), world.refusal_code(old_host())], [ErrorCode::NODE_ID_IN_USE; 2]);
     assert_eq!(world.state.nodes()[&node].address, "new:1");
@@ -129,7 +134,7 @@ fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one
 #[test]
 fn a_node_is_removed_when_it_is_down_and_empty() {
     let (mut world, volume, _) = World::with_volume(4, MIB);
-    let remove = |n| Op::NodeRemove { node: NodeId(n) };
+    let remove = |n| NodeRemove { node: NodeId(n) };
     let holds = AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name: "node-1".into(), replicas: 1 };
     assert_eq!(world.admin(remove(1)), Err(holds));
     assert_eq!(world.admin(remove(4)), Err(AdminRefusal::NodeUp { name: "node-4".into() }));
@@ -138,7 +143,7 @@ fn a_node_is_removed_when_it_is_down_and_empty() {
     assert_eq!(world.admin(remove(4)), err_not_found(ObjectKind::Node, "n4"));
     assert!(!world.state.drives().contains_key(&drive_of(4)), "the node's drives are removed too");
     assert_eq!(
-        world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: false }),
+        world.admin(VolumeDelete { volume, force: None, with_snapshots: false }),
         Ok(AdminResponse::Done)
     );
     world.down(1);
@@ -151,35 +156,35 @@ fn liveness_commands_apply_only_at_the_expected_change_count() {
     let mut world = World::with_nodes(1);
     let node = NodeId(1);
     let expected_changes = world.state.nodes()[&node].changes;
-    let down = Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat };
-    assert!(world.internal(down.clone()));
-    assert!(!world.internal(down.clone()), "duplicate");
+    let down = NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat.into() };
+    assert!(world.internal(down));
+    assert!(!world.internal(down), "duplicate");
     assert!(world.state.drive_down(drive_of(1)) && world.state.drives_down() == vec![drive_of(1)]);
     world.up(1, 1);
     assert!(!world.internal(down), "delayed command");
     assert!(!world.state.node_down(node));
     let expected_changes = world.state.nodes()[&node].changes;
     assert!(
-        !world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(1) }),
+        !world.internal(NodeUp { node, expected_changes, process: ProcessNumber(1) }),
         "the process is already known"
     );
     assert!(
-        world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(2) }),
+        world.internal(NodeUp { node, expected_changes, process: ProcessNumber(2) }),
         "a newer process is recorded"
     );
     let expected_changes = world.state.nodes()[&node].changes;
     assert!(
-        !world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(1) }),
+        !world.internal(NodeUp { node, expected_changes, process: ProcessNumber(1) }),
         "an older process is ignored"
     );
 
     let drive = drive_of(1);
     let expected_changes = world.state.drives()[&drive_of(1)].changes;
-    assert!(world.internal(Op::DriveDown { drive, expected_changes }));
+    assert!(world.internal(DriveDown { drive, expected_changes }));
     assert!(world.state.drive_down(drive));
-    assert!(!world.internal(Op::DriveUp { drive, expected_changes }), "the change count is outdated");
-    assert!(world.internal(Op::DriveUp { drive, expected_changes: expected_changes + 1 }));
-    assert!(!world.internal(Op::DriveDown { drive, expected_changes }), "delayed command");
+    assert!(!world.internal(DriveUp { drive, expected_changes }), "the change count is outdated");
+    assert!(world.internal(DriveUp { drive, expected_changes: expected_changes + 1 }));
+    assert!(!world.internal(DriveDown { drive, expected_changes }), "delayed command");
     assert!(!world.state.drive_down(drive));
 }
 
@@ -198,7 +203,7 @@ fn a_drive_is_confirmed_only_if_its_mount_history_matches() {
         MetaResponse::Refused(MetaRefusal::RolledBack),
         "the refusal is permanent"
     );
-    let other = Op::DriveMounted {
+    let other = DriveMounted {
         node: NodeId(1),
         drive: DriveId(9),
         mounts: vec![MountId(1)],
@@ -213,7 +218,13 @@ fn a_drive_is_confirmed_only_if_its_mount_history_matches() {
 #[test]
 fn a_drive_belongs_to_one_node() {
     let mut world = World::with_nodes(2);
-    let add = |node| Op::DriveAdd { node: NodeId(node), drive: drive_of(1), capacity: 1, path: "p".into() };
+    let add = |node| DriveAdd {
+        node: NodeId(node),
+        drive: drive_of(1),
+        capacity: 1,
+        path: "p".into(),
+        ..Default::default()
+    };
     assert_eq!(world.admin(add(1)), Ok(AdminResponse::Done), "duplicate");
     let other = AdminRefusal::DriveOnOtherNode { drive: drive_of(1), node: NodeId(1), name: "node-1".into() };
     assert_eq!(world.admin(add(2)), Err(other));
@@ -240,24 +251,24 @@ fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
         "the last in-sync replica is left for an operator to decide on"
     );
     assert!(world.state.drive_down(drive_of(1)));
-    let last = world.state.events().values().last().unwrap();
     let expected =
         EventKind::DriveRolledBack { drive: drive_of(1), node: "node-1".into(), stale: 1, last: 1 };
-    assert_eq!(last.kind, expected);
+    world.assert_last_event(expected);
 }
 
 #[test]
 fn a_retired_drive_is_removed_when_empty() {
     let mut world = World::with_nodes(4);
     world.volume("v", MIB, &[1, 2, 3]);
-    let retire = |n, retire| Op::DriveRetire { drive: drive_of(n), retire };
-    let remove = |n| Op::DriveRemove { drive: drive_of(n) };
+    let retire = |n, retire| DriveRetire { drive: drive_of(n), retire };
+    let remove = |n| DriveRemove { drive: drive_of(n) };
     let in_use = AdminRefusal::NotDrained { noun: ObjectKind::Drive, name: drive_of(4).to_string() };
     assert_eq!(world.admin(remove(4)), Err(in_use));
-    assert_eq!(world.admin(retire(4, true)), Ok(AdminResponse::JobStarted { job: JobId(1) }));
+    assert_eq!(world.admin(retire(4, true)), Ok(AdminResponse::of(&JobStarted { job: JobId(1) })));
     assert_eq!(world.admin(remove(4)), Ok(AdminResponse::Done));
-    assert_eq!(world.admin(retire(1, true)), Ok(AdminResponse::JobStarted { job: JobId(2) }));
-    let add = Op::DriveAdd { node: NodeId(4), drive: drive_of(4), capacity: 1, path: "p".into() };
+    assert_eq!(world.admin(retire(1, true)), Ok(AdminResponse::of(&JobStarted { job: JobId(2) })));
+    let add =
+        DriveAdd { node: NodeId(4), drive: drive_of(4), capacity: 1, path: "p".into(), ..Default::default() };
     let removed = Err(AdminRefusal::DriveRemoved { drive: drive_of(4) });
     assert_eq!(world.admin(add), removed, "a removed drive cannot be added again");
     assert_eq!(world.mount(4, &[1]), MetaResponse::Refused(MetaRefusal::Removed { drive: drive_of(4) }));
@@ -274,12 +285,12 @@ fn a_retired_drive_is_removed_when_empty() {
 
 #[test]
 fn a_renamed_node_takes_its_metad_along_and_frees_its_old_name() {
-    use crate::features::access::{EnrolledMetad, StoredAuthority};
     let mut world = World::with_nodes(2);
-    let metad = EnrolledMetad { name: "node-1".into(), address: "a:1".into(), key: 9 };
+    let metad = EnrolledMetad { name: "node-1".into(), address: "a:1".into(), key: PublicKeyId(9) };
     access::found(&mut world.state, 1, metad, StoredAuthority { key: vec![1], certificate: vec![2] });
+    world.install(world.state.clone());
     let rename =
-        |node, from: &str, to: &str| Op::NodeRename { node: NodeId(node), from: from.into(), to: to.into() };
+        |node, from: &str, to: &str| NodeRename { node: NodeId(node), from: from.into(), to: to.into() };
     assert_eq!(world.admin(rename(1, "node-1", "new")), Ok(AdminResponse::Done));
     assert_eq!(world.state.node_named("new"), Some(NodeId(1)));
     assert_eq!(world.state.access().metads()[&1].name, "new");

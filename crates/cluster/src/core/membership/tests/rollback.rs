@@ -1,8 +1,9 @@
 //! A restarted leader compares the drives with its metadata. The tests play node 1.
 
 use crate::core::recovery::tests::restore::inventory_of;
+use crate::stored::Propose;
 use crate::testing::{MIB, World, drive_of, to};
-use crate::{MetaState, Op, Service, ServiceEffect, ServiceEvent, Token};
+use crate::{MetaState, Service, ServiceEffect, ServiceEvent, Token};
 use proto::control::{ChangeCause, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{Epoch, MemberState, MountId, NodeId, ProcessNumber, Time};
 
@@ -129,5 +130,5 @@ fn only_a_session_that_agrees_with_the_metadata_marks_a_replica_stale_before_any
     let held = ServiceEffect::RespondToNode { token: Token(1), response: MetaResponse::Unavailable };
     assert_eq!(propose(Epoch(epoch.0 + 1)), held);
     let ServiceEffect::Propose { command, .. } = propose(epoch) else { panic!("the request was held") };
-    assert!(matches!(command.op, Op::Propose { .. }));
+    assert!(command.op.is::<Propose>());
 }

@@ -1,11 +1,11 @@
 //! A drive with several slices is one drive to administrators, and replicas do not move around within it.
 
-use crate::core::placement::pools::Media;
-use crate::testing::DONE;
+use crate::testing::done;
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{balance_request, drain_drive_request, media_request, pool_request};
-use crate::{AdminRefusal, JobState, Request};
+use crate::{AdminRefusal, Request};
 use proto::{DriveId, Span};
+use schema::v1::JobState;
 use schema::{rpc, v1};
 
 const SLICED: DriveId = DriveId(0xabcd_0000);
@@ -28,7 +28,7 @@ fn retire(fleet: &mut Fleet, drive: DriveId, retire: bool) {
 
 fn finish_jobs(fleet: &mut Fleet) {
     fleet.until("jobs done", 300, |fleet| {
-        fleet.state.jobs().values().all(|job| job.state != JobState::Running)
+        fleet.state.jobs().values().all(|job| job.state() != JobState::Running)
     });
 }
 
@@ -53,7 +53,7 @@ fn slices_are_listed_drained_and_removed_as_one_drive() {
     retire(&mut fleet, SLICED.slice(1), true);
     finish_jobs(&mut fleet);
     assert_eq!((replicas(&fleet), fleet.placements() - placements), ([0, 0], 4), "each replica moves once");
-    assert_eq!(fleet.admin(remove()), DONE);
+    assert_eq!(fleet.admin(remove()), done());
     assert!(fleet.state.was_removed(SLICED) && fleet.state.was_removed(SLICED.slice(1)));
     assert_eq!(drives(&mut fleet).len(), 3);
 }
@@ -65,7 +65,7 @@ fn the_pool_and_the_media_type_apply_to_every_slice() {
         fleet.admin(request).expect("the request is valid");
     }
     let last = SLICED.slice(1);
-    assert_eq!((fleet.state.pool_of(last), fleet.state.media_of(last)), ("fast", Some(Media::Hdd)));
+    assert_eq!((fleet.state.pool_of(last), fleet.state.media_of(last)), ("fast", Some(v1::Media::Hdd)));
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Clusters whose daemons run different releases, and the rise of the feature level.
 
 use crate::core::tables::LoadError;
+use crate::stored::{LevelRaise, NodeBuild};
 use crate::testing::World;
 use crate::testing::fleet::Fleet;
-use crate::{AdminRefusal, AdminResponse, MetaState, Op};
+use crate::{AdminRefusal, AdminResponse, MetaState};
 use errors::ErrorCode;
 use proto::compat::{Build, FeatureLevel, Levels};
 use proto::control::WatchUpdate;
@@ -21,7 +22,7 @@ fn release(n: u16) -> Build {
 }
 
 fn register(fleet: &mut Fleet, n: u32, build: Build) -> Result<AdminResponse, AdminRefusal> {
-    fleet.submit(Op::NodeBuild { node: NodeId(n), build })
+    fleet.submit(NodeBuild { node: NodeId(n), build })
 }
 
 /// Reports the releases of the metads, with 0 for one that is down. Returns the release whose level results.
@@ -86,9 +87,9 @@ fn a_held_level_allows_a_downgrade() {
 #[test]
 fn a_raise_that_a_downgrade_has_overtaken_has_no_effect() {
     let mut world = World::with_nodes(1);
-    world.admin(Op::NodeBuild { node: NodeId(1), build: release(1) }).expect("the node exists");
-    assert!(world.internal(Op::LevelRaise { to: level(1) }));
-    assert!(!world.internal(Op::LevelRaise { to: level(2) }));
+    world.admin(NodeBuild { node: NodeId(1), build: release(1) }).expect("the node exists");
+    assert!(world.internal(LevelRaise { to: level(1) }));
+    assert!(!world.internal(LevelRaise { to: level(2) }));
     assert_eq!(world.state.level(), level(1));
 }
 

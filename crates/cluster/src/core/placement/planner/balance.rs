@@ -12,18 +12,17 @@
 //! - Within one job and under one leader, no replica returns to a drive that it has left.
 
 use crate::core::branches::chunks::{Cursor, is_healthy};
-use crate::core::branches::rows::Branch;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::{Op, PlaceItem};
-use crate::core::jobs::rows::{Job, JobKind, JobState};
 use crate::core::leader::Core;
 use crate::core::placement::planner::DriveConditions;
 use crate::core::placement::planner::loads::Loads;
 use crate::core::placement::pools::rules::Placements;
 use crate::state::MetaState;
+use crate::stored::move_job::MoveKind;
+use crate::stored::{self, Branch, MoveFinished, Place, PlaceItem};
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, ChunkIndex, DriveId, JobId, MemberState, Span, Time};
-use schema::v1;
+use schema::v1::JobState;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK_INTERVAL: Span = Span::millis(500);
@@ -132,7 +131,7 @@ const PAUSE_AFTER_CANCEL: Span = Span::secs(3600);
 
 fn is_balancing_paused(state: &MetaState, conditions: &DriveConditions) -> bool {
     // Drains take priority, because they change where replicas belong.
-    let drains = state.index().moves.iter().any(|job| state.jobs()[job].kind != JobKind::Balance);
+    let drains = state.index().moves.values().any(|kind| *kind != MoveKind::Balance(()));
     drains || !conditions.down.is_subset(&conditions.out)
 }
 
@@ -141,10 +140,10 @@ impl Core {
     /// drive. Heartbeats keep calling this, so it needs no timer of its own.
     pub(crate) fn maintain_auto_balance(&mut self, state: &MetaState) {
         let balance = &mut self.planner.balance;
-        let running = state.running_move(JobKind::Balance);
+        let running = state.running_move(MoveKind::Balance(()));
         if balance.run.job != running {
             let ended = balance.run.job.and_then(|job| state.jobs().get(&job));
-            if ended.is_some_and(|job| job.state == JobState::Cancelled) {
+            if ended.is_some_and(|job| job.state() == JobState::Cancelled) {
                 balance.paused_until = self.now + PAUSE_AFTER_CANCEL;
             }
             balance.run = Run { job: running, ..Run::default() };
@@ -162,7 +161,7 @@ impl Core {
         let mut loads = Loads::of(self, state);
         loads.choose_for_latency(1);
         if !loads.chosen().is_empty() || loads.needs_balancing() {
-            self.propose_internal(ProposalKey::Balance, Op::Balance);
+            self.propose_internal(ProposalKey::Balance, stored::Balance {}.into());
         }
     }
 
@@ -174,7 +173,7 @@ impl Core {
         if let Some((_, known)) = balance.reliefs.get(&drive) {
             return *known;
         }
-        let is_running = state.running_move(JobKind::Balance).is_some();
+        let is_running = state.running_move(MoveKind::Balance(())).is_some();
         let may_start = state.settings().auto_balance && now >= balance.paused_until;
         // While replicas are moving, the reports do not show which further moves are possible.
         let is_moving = is_running || self.planner.follow.is_in_round();
@@ -188,13 +187,13 @@ impl Core {
     /// Advances the drain and balance jobs, and proposes the completion of finished ones. Called once per
     /// scan.
     pub(crate) fn maintain_moves(&mut self, state: &MetaState, conditions: &DriveConditions) {
-        for job in &state.index().moves {
-            let done = match state.jobs()[job].kind {
-                JobKind::Balance => self.find_moves(state, conditions),
+        for (&job, &kind) in &state.index().moves {
+            let done = match kind {
+                MoveKind::Balance(()) => self.find_moves(state, conditions),
                 drain => state.replicas_to_move(drain) == 0,
             };
             if done {
-                self.propose_internal(ProposalKey::Job(*job), Op::MoveFinished { job: *job });
+                self.propose_internal(ProposalKey::Job(job), MoveFinished { job }.into());
             }
         }
     }
@@ -313,7 +312,7 @@ impl Core {
         let mut cursor = Cursor::default();
         for ReplicaMove { chunk, from, to, .. } in moves {
             let Some(config) = cursor.get(state, branch, chunk) else { continue };
-            if is_healthy(&config, row.class.copies)
+            if is_healthy(&config, row.class.copies())
                 && config.member(from).is_some()
                 && config.member(to).is_none()
             {
@@ -327,36 +326,17 @@ impl Core {
             }
         }
         if !items.is_empty() {
-            self.propose_internal(ProposalKey::Branch(branch), Op::Place { branch, epoch: row.epoch, items });
-        }
-    }
-}
-
-impl Core {
-    /// Returns the status of a drain or balance job.
-    pub(crate) fn move_view(&self, state: &MetaState, id: JobId, job: &Job) -> v1::Job {
-        let runs = job.state == JobState::Running;
-        let replicas = if runs { state.replicas_to_move(job.kind) } else { 0 };
-        let left = if runs { self.bytes_to_move(state, job.kind) } else { 0 };
-        // Estimate the bytes done by assuming that moved replicas had the same average size as the remaining
-        // ones.
-        let moved = job.replicas.saturating_sub(replicas);
-        let done = u128::from(left) * u128::from(moved) / u128::from(replicas.max(1));
-        let done = u64::try_from(done).unwrap_or(u64::MAX);
-        v1::Job {
-            done,
-            total: done.saturating_add(left),
-            seconds_left: self.progress.seconds_left(id).filter(|_| runs),
-            replicas_left: replicas,
-            problem: if runs { self.move_problem(state, id, job.kind) } else { String::new() },
-            ..crate::core::jobs::status::job_message(id, job)
+            self.propose_internal(
+                ProposalKey::Branch(branch),
+                Place { branch, epoch: row.epoch, items }.into(),
+            );
         }
     }
 
     /// Describes why the job is not progressing and what would help. The text is empty if it is progressing.
-    fn move_problem(&self, state: &MetaState, id: JobId, kind: JobKind) -> String {
+    pub(crate) fn move_problem(&self, state: &MetaState, id: JobId, kind: MoveKind) -> String {
         let conditions = self.conditions(state);
-        if kind == JobKind::Balance {
+        if kind == MoveKind::Balance(()) {
             let reason = match (conditions.down.is_subset(&conditions.out), state.index().moves.len()) {
                 (false, _) => "paused until all nodes and drives are up",
                 (true, 2..) => "paused until running drains and moves have finished",

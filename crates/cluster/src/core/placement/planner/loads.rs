@@ -26,12 +26,12 @@ use crate::core::leader::Core;
 use crate::core::placement::planner::balance::ReplicaMove;
 use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::planner::relocate::placer_in;
-use crate::core::placement::pools::Placement;
 use crate::core::placement::pools::speed::Destination;
 use crate::core::placement::sizes::share;
 use crate::state::MetaState;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, NodeId};
+use schema::rows::Placement;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -306,7 +306,7 @@ impl<'a> Loads<'a> {
         rank: impl Fn(&Load) -> Option<u64>,
     ) {
         let balance = &self.service.planner.balance;
-        let copies = self.state.branches()[&branch].class.copies;
+        let copies = self.state.branches()[&branch].class.copies();
         let taken = self.taken.contains(&(branch, chunk));
         let movable =
             is_healthy(config, copies) && config.member(from).is_some() && !self.state.is_frozen(branch);
@@ -355,7 +355,7 @@ impl<'a> Loads<'a> {
     pub fn choose_for_guest(&mut self, branch: BranchId, node: NodeId, budget: usize) -> bool {
         let state = self.state;
         let Some(chunks) = state.chunks(branch).filter(|_| !state.is_frozen(branch)) else { return true };
-        let copies = state.branches()[&branch].class.copies;
+        let copies = state.branches()[&branch].class.copies();
         let destination = state.destination(state.branches()[&branch].volume);
         let placement = &destination.placement;
         let is_remote =

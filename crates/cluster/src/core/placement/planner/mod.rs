@@ -19,11 +19,9 @@ mod priority;
 mod provision;
 pub(crate) mod relocate;
 
-use crate::core::branches::rows::{Branch, Phase};
 use crate::core::branches::verbs::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::calls::lookup::nodes_and_zones;
-use crate::core::commands::command::{Op, PlaceItem, PruneItem};
 use crate::core::jobs::progress::ResyncWatchdog;
 use crate::core::leader::Core;
 use crate::core::placement::planner::balance::Balance;
@@ -33,6 +31,7 @@ use crate::core::placement::planner::priority::{SessionQueue, chunks_in_need, la
 use crate::core::placement::planner::relocate::{Placers, Relocation};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::{Assign, Branch, CopiesRaise, Phase, Place, PlaceItem, Prune, PruneItem};
 use proto::control::SessionKind;
 use proto::limits::MEMBERS_MAX;
 use proto::{
@@ -401,15 +400,13 @@ impl Core {
         more.extend(state.index().unhealthy.iter().chain(on_out).chain(assigned).chain(session_down));
         more.extend(self.planner.wanted.keys());
         more.extend(self.planner.balance.wanted());
-        more.extend(
-            state.index().moves.iter().flat_map(|job| state.relocating_branches(state.jobs()[job].kind)),
-        );
+        more.extend(state.index().moves.values().flat_map(|kind| state.relocating_branches(*kind)));
         more.extend(&state.index().sealing);
         more.extend(&state.index().unclosed);
         more.extend(state.index().jobs.keys());
         let copies = state.automatic_copies();
         let outgrown =
-            state.branches().iter().filter(|(_, row)| row.class.automatic && row.class.copies < copies);
+            state.branches().iter().filter(|(_, row)| row.class.automatic && row.class.copies() < copies);
         more.extend(outgrown.map(|(branch, _)| branch));
         let next: Vec<BranchId> =
             more.range(from..).chain(more.range(..from)).copied().take(BRANCHES_MAX).collect();
@@ -460,7 +457,7 @@ impl Core {
         self.planner.sessions.remove(branch);
         let Some(row) = state.branches().get(&branch).filter(|_| !state.is_frozen(branch)) else { return };
         if state.raised_copies(branch).is_some() {
-            self.propose_internal(ProposalKey::Branch(branch), Op::CopiesRaise { branch });
+            self.propose_internal(ProposalKey::Branch(branch), CopiesRaise { branch }.into());
             return;
         }
         let needed = self.needs_session(state, branch, row, conditions, placer);
@@ -468,7 +465,7 @@ impl Core {
         if !needed {
             let idle = served != Some(SessionKind::Guest) && row.assigned.is_some();
             if idle {
-                let op = Op::Assign { branch, epoch: row.epoch, node: None };
+                let op = Assign { branch, epoch: row.epoch, node: None }.into();
                 self.propose_internal(ProposalKey::Branch(branch), op);
             }
             return;
@@ -570,7 +567,7 @@ impl Core {
             return true;
         }
         layouts_in_need(state, branch, conditions).into_values().flatten().any(|(c, _)| {
-            let chunk = ChunkAssessment::of(&c, row.class.copies, conditions);
+            let chunk = ChunkAssessment::of(&c, row.class.copies(), conditions);
             let can_resync = c.members.iter().any(|m| {
                 m.state == MemberState::Stale
                     && !state.drive_down(m.location.drive)
@@ -600,7 +597,7 @@ impl Core {
         self.planner.assigned.insert(branch, (node, now));
         self.propose_internal(
             ProposalKey::Branch(branch),
-            Op::Assign { branch, epoch: row.epoch, node: Some(node) },
+            Assign { branch, epoch: row.epoch, node: Some(node) }.into(),
         );
     }
 
@@ -636,7 +633,7 @@ impl Core {
         conditions: &DriveConditions,
         placer: &mut Placer,
     ) {
-        let copies = row.class.copies;
+        let copies = row.class.copies();
         let mut place = Vec::new();
         let mut prune = Vec::new();
         // A chunk counts towards the limit only for its own and later ranks, so one with fewer copies need not wait.
@@ -687,9 +684,9 @@ impl Core {
         }
         let epoch = row.epoch;
         if !prune.is_empty() {
-            self.propose_internal(ProposalKey::Branch(branch), Op::Prune { branch, epoch, items: prune });
+            self.propose_internal(ProposalKey::Branch(branch), Prune { branch, epoch, items: prune }.into());
         } else if !place.is_empty() {
-            self.propose_internal(ProposalKey::Branch(branch), Op::Place { branch, epoch, items: place });
+            self.propose_internal(ProposalKey::Branch(branch), Place { branch, epoch, items: place }.into());
         }
     }
 }
@@ -753,7 +750,7 @@ impl Remedies {
 /// assignee. Such a branch bypasses the rate limits.
 fn is_awaited(state: &MetaState, branch: BranchId) -> bool {
     state.branches().get(&branch).is_some_and(|b| {
-        let ordered = b.phase == Phase::Creating || b.sealing.is_some_and(|s| !s.drained);
+        let ordered = b.phase() == Phase::Creating || b.sealing.is_some_and(|s| !s.drained);
         ordered && b.session.is_none() && b.assigned.is_none()
     })
 }

@@ -4,11 +4,11 @@
 //! node has a limit on maintenance sessions. Work that has started is never interrupted.
 
 use crate::core::branches::chunks::is_healthy;
-use crate::core::branches::rows::Branch;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::core::placement::planner::{DriveConditions, pages_to_check};
 use crate::state::MetaState;
+use crate::stored::Branch;
 use proto::{BranchId, ChunkIndex, Configuration, Epoch};
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ pub(super) fn chunks_in_need<'a>(
     wanted: Rank,
     conditions: &'a DriveConditions,
 ) -> impl Iterator<Item = (ChunkIndex, Configuration)> + 'a {
-    let copies = state.branches()[&branch].class.copies;
+    let copies = state.branches()[&branch].class.copies();
     let pages = pages_to_check(state, branch, conditions).into_iter();
     let chunks = pages.filter_map(move |page| Some(state.chunks(branch)?.page(page))).flatten();
     chunks.filter(move |(_, config)| {
@@ -93,7 +93,7 @@ impl Core {
             true => RANK_REQUESTED,
             false => layouts_in_need(state, branch, conditions)
                 .into_keys()
-                .fold(row.class.copies.into(), Rank::min),
+                .fold(row.class.copies().into(), Rank::min),
         };
         let queue = &mut self.planner.sessions;
         queue.remove(branch);

@@ -4,16 +4,16 @@
 //! remaining replicas go on nodes that are down. The session cannot create those, so they start as stale. From
 //! then on they are like any replica that has missed writes: resynced when their node returns, or replaced.
 
-use crate::core::branches::rows::Class;
-use crate::core::commands::command::Plan;
 use crate::core::leader::Core;
+use crate::core::placement::plan::Plan;
 use crate::core::placement::planner::placement::{Candidate, Placer, TooFewNodes};
 use crate::core::placement::planner::relocate::placer_in;
-use crate::core::placement::pools::Placement;
 use crate::core::placement::pools::speed::Destination;
 use crate::state::MetaState;
+use crate::stored::Class;
 use proto::NodeId;
 use schema::refusal::AdminRefusal;
+use schema::rows::Placement;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -28,15 +28,15 @@ impl Core {
         place: impl FnOnce(&mut Placer) -> Result<Plan, TooFewNodes>,
     ) -> Result<Plan, AdminRefusal> {
         if !placement.is_default() {
-            state.check_placement(placement, class.copies)?;
+            state.check_placement(placement, class.copies())?;
         }
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let allowed = || state.drives().keys().filter(|d| state.allows(placement, **d));
-        let replicas = replicas_per_drive(allowed().count(), chunks, class.copies);
+        let replicas = replicas_per_drive(allowed().count(), chunks, class.copies());
         let mut candidates = self.candidates(state, replicas);
         candidates.retain(|c| state.allows(placement, c.drive));
         let domain = |c: &Candidate| state.domain_of(placement, c.drive);
-        if BTreeSet::from_iter(candidates.iter().map(domain)).len() < usize::from(class.copies) {
+        if BTreeSet::from_iter(candidates.iter().map(domain)).len() < usize::from(class.copies()) {
             // The trash gives way only to a write, and there can be no write until the volume exists.
             let has_trash = |drive| !state.evictable_trash(self.stamp_ms(), drive).is_empty();
             candidates = self.drives_with_space_or(state, replicas, false, has_trash);
@@ -47,12 +47,12 @@ impl Core {
         let up: BTreeSet<_> = candidates.iter().map(domain).collect();
         let mut absent = self.drives_with_space(state, replicas, true);
         absent.retain(|c| state.allows(placement, c.drive) && !up.contains(&domain(c)));
-        let missing = usize::from(class.copies).saturating_sub(up.len());
+        let missing = usize::from(class.copies()).saturating_sub(up.len());
         candidates.extend(likeliest_to_return(state, placement, absent, missing));
-        let plan = place(&mut placer_in(state, placement, candidates).without(avoided, class.copies))
-            .map_err(|TooFewNodes { have }| state.too_few_domains(placement, class.copies, have, full))?;
-        if up.len() < usize::from(class.min_in_sync) {
-            return Err(AdminRefusal::TooFewUp { need: class.min_in_sync, have: count(up.len()) });
+        let plan = place(&mut placer_in(state, placement, candidates).without(avoided, class.copies()))
+            .map_err(|TooFewNodes { have }| state.too_few_domains(placement, class.copies(), have, full))?;
+        if up.len() < usize::from(class.min_in_sync()) {
+            return Err(AdminRefusal::TooFewUp { need: class.min_in_sync(), have: count(up.len()) });
         }
         Ok(plan)
     }
@@ -69,7 +69,7 @@ fn likeliest_to_return(
     let has_failed = |c: &Candidate| state.drives()[&c.drive].down.is_some();
     let intact: BTreeSet<NodeId> = absent.iter().filter(|c| !has_failed(c)).map(|c| c.node).collect();
     absent.retain(|c| !has_failed(c) || !intact.contains(&c.node));
-    let down_since = |node: NodeId| state.nodes()[&node].down.map(|(since, _)| since);
+    let down_since = |node: NodeId| state.nodes()[&node].down.map(|down| down.since_ms);
     let rank = |c: &Candidate| {
         (has_failed(c), Reverse(down_since(c.node)), c.node, state.domain_of(placement, c.drive))
     };

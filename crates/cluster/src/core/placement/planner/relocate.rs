@@ -7,15 +7,15 @@
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::calls::lookup::nodes_and_zones;
-use crate::core::commands::command::{Op, PlaceItem};
-use crate::core::jobs::rows::JobKind;
 use crate::core::leader::Core;
 use crate::core::placement::planner::placement::{Candidate, Placer};
 use crate::core::placement::planner::{DriveConditions, ITEMS_MAX, RESYNCING_MAX};
-use crate::core::placement::pools::{FailureDomain, Placement};
 use crate::state::MetaState;
+use crate::stored::move_job::MoveKind;
+use crate::stored::{Place, PlaceItem};
 use proto::text::count as counted;
 use proto::{BranchId, Configuration, DriveId, Member, MemberState};
+use schema::rows::Placement;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -23,11 +23,10 @@ use std::collections::BTreeMap;
 pub(crate) fn placer_in(state: &MetaState, placement: &Placement, mut candidates: Vec<Candidate>) -> Placer {
     candidates.retain(|candidate| state.allows(placement, candidate.drive));
     let placer = Placer::new(candidates);
-    match placement.domain {
-        FailureDomain::Node => placer,
-        FailureDomain::Zone => placer
-            .with_strict_zones(state.nodes().iter().map(|(id, node)| (*id, node.zone.clone())).collect()),
+    if !placement.has_copy_per_zone() {
+        return placer;
     }
+    placer.with_strict_zones(state.nodes().iter().map(|(id, node)| (*id, node.zone.clone())).collect())
 }
 
 /// One placer for each placement, created on demand.
@@ -61,7 +60,7 @@ impl DriveConditions {
         let relocation = Relocation::of(state, branch);
         for (drive, _) in state.drives_of(branch) {
             if state.allows(&placement, drive) {
-                if placement.domain == FailureDomain::Zone {
+                if placement.has_copy_per_zone() {
                     conditions.to_mut().zones.insert(drive, state.zone_of(drive).to_owned());
                 }
             } else if self.down.contains(&drive)
@@ -108,7 +107,7 @@ impl<'a> Relocation<'a> {
         let whole_volume = state.volume_move(volume).is_some();
         let is_clearing = || {
             let holds = |drive| state.branches_on(drive).is_some_and(|uses| uses.contains_key(&branch));
-            state.running_move(JobKind::PoolChange).is_some() && state.clearing_drives().any(holds)
+            state.running_move(MoveKind::PoolChange(())).is_some() && state.clearing_drives().any(holds)
         };
         (whole_volume || is_clearing()).then(|| Relocation {
             state,
@@ -127,7 +126,7 @@ impl<'a> Relocation<'a> {
         let state = self.state;
         let row = &self.state.branches()[&self.branch];
         let Some(chunks) = state.chunks(self.branch) else { return Vec::new() };
-        let copies = row.class.copies;
+        let copies = row.class.copies();
         let run = placer.run(row.geometry.chunk_bytes());
         let mut items: Vec<PlaceItem> = Vec::new();
         let mut previous = (usize::MAX, Vec::new());
@@ -196,12 +195,12 @@ impl Core {
         let items = relocation.choose(placer, RESYNCING_MAX.saturating_sub(busy).min(ITEMS_MAX));
         if !items.is_empty() {
             let epoch = state.branches()[&branch].epoch;
-            self.propose_internal(ProposalKey::Branch(branch), Op::Place { branch, epoch, items });
+            self.propose_internal(ProposalKey::Branch(branch), Place { branch, epoch, items }.into());
         }
     }
 
     /// Describes what keeps a volume's move or a pool change from starting further moves, if anything does.
-    pub(super) fn relocation_problem(&self, state: &MetaState, kind: JobKind) -> Option<String> {
+    pub(super) fn relocation_problem(&self, state: &MetaState, kind: MoveKind) -> Option<String> {
         let mut placers = Placers::new(self.move_targets(state));
         let mut problem = None;
         for branch in state.relocating_branches(kind) {

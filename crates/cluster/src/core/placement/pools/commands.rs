@@ -1,55 +1,195 @@
-//! The handlers of [`PoolOp`], and the calls through which other commands keep the rows consistent.
+//! The commands for pools and placements, and the functions through which other commands keep the rows consistent.
 
-use super::{DriveRow, PoolEvent, PoolOp, PoolRefusal, Registration, VolumeRow};
-use crate::core::branches::rows::Phase;
+use super::{PoolEvent, PoolRefusal};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
-use crate::core::jobs::rows::{JobKind, JobState};
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
+use crate::stored::move_job::MoveKind;
+use crate::stored::{
+    DriveAdd, DriveMediaSet, DrivePlacement, DriveSlowSet, JobStarted, Phase, Pool, PoolAssign, PoolDelete,
+    VolumeMove, VolumePlacement,
+};
+use proto::text::text_if;
 use proto::{BranchId, DriveId, VolumeId};
 use schema::event::EventKind;
-use schema::placement::{DEFAULT_POOL, Placement};
+use schema::placement::DEFAULT_POOL;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::rows::Placement;
+use schema::v1::{JobState, Media};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of named pools.
 const POOLS_MAX: usize = 256;
 
-impl MetaState {
-    pub(crate) fn dispatch_pools(&mut self, at: u64, op: &PoolOp) -> Decision {
-        match op {
-            PoolOp::Assign { pool, create, drives, keep_data, .. } => {
-                self.check_pool_op(op)?;
-                if *create {
-                    self.add_pool(at, pool);
-                }
-                Ok(self.assign_drives(at, pool, drives, *keep_data))
-            }
-            PoolOp::Delete { pool } => self.apply_pool_delete(at, pool),
-            PoolOp::Register(registration) => self.apply_drive_register(at, registration),
-            PoolOp::SetMedia { drive, media } => {
-                self.check_drive_exists(*drive)?;
-                for slice in Vec::from_iter(self.slices_of(*drive)) {
-                    self.update_drive_row(slice, |row| row.chosen = *media);
-                }
-                self.log_event(at, EventKind::Pools(PoolEvent::MediaSet { drive: *drive, media: *media }));
-                Ok(AdminResponse::Done)
-            }
-            PoolOp::Move { volume, to } => self.move_volume(at, *volume, to.clone()),
-            PoolOp::SetSlow { drive, slow } => {
-                self.check_drive_exists(*drive)?;
-                self.update_drive_row(*drive, |row| row.slow = slow.then_some(true));
-                Ok(AdminResponse::Done)
-            }
-        }
+impl Apply for DriveAdd {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
 
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let drive = self.drive;
+        // A known drive keeps its pool, because its node may not have heard of the latest change.
+        let pool =
+            self.pool.as_ref().filter(|pool| *pool != DEFAULT_POOL && !state.drives.contains_key(&drive));
+        let missing = pool.filter(|pool| !state.pool_exists(pool));
+        if let Some(pool) = missing {
+            check_name(pool)?;
+        }
+        state.apply_drive_add(at, self.node, drive, self.capacity, &self.path)?;
+        if let Some(pool) = missing {
+            state.add_pool(at, pool);
+        }
+        state.update_drive_row(drive, |row| {
+            row.pool = pool.cloned().or(row.pool.take());
+            row.detected = specified(self.media()).map(i32::from).or(row.detected);
+        });
+        if let Some(pool) = pool
+            && state.is_whole_drive(drive)
+        {
+            let event = PoolEvent::Assigned { pool: pool.clone(), drives: vec![drive] };
+            state.log_event(at, EventKind::Pools(event));
+        }
+        Ok(AdminResponse::Done)
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        let DriveAdd { node, drive, capacity, path, .. } = self;
+        let pool = text_if(self.pool.is_some(), format!(" pool={}", self.pool()));
+        let media = text_if(self.media.is_some(), format!(" media={}", self.media()));
+        (drive.to_string(), format!("node={node} path={path} capacity={capacity}{pool}{media}"))
+    }
+}
+
+impl Apply for DriveMediaSet {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        state.check_drive_exists(self.drive)?;
+        let media = specified(self.media());
+        for slice in Vec::from_iter(state.slices_of(self.drive)) {
+            state.update_drive_row(slice, |row| row.chosen = media.map(i32::from));
+        }
+        state.log_event(at, EventKind::Pools(PoolEvent::MediaSet { drive: self.drive, media }));
+        Ok(AdminResponse::Done)
+    }
+}
+
+impl Apply for DriveSlowSet {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
+        state.check_drive_exists(self.drive)?;
+        state.update_drive_row(self.drive, |row| row.slow = self.slow);
+        Ok(AdminResponse::Done)
+    }
+}
+
+impl Apply for PoolAssign {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        state.check_pool_assign(self)?;
+        if self.create {
+            state.add_pool(at, &self.pool);
+        }
+        Ok(state.assign_drives(at, &self.pool, &self.drives, self.keep_data))
+    }
+}
+
+impl Apply for PoolDelete {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let pool = self.pool.as_str();
+        state.check_pool_exists(pool)?;
+        if pool == DEFAULT_POOL {
+            return Err(PoolRefusal::DefaultPool.into());
+        }
+        let names_it =
+            |row: &VolumePlacement| row.previous.iter().chain([&row.placement]).any(|p| p.pool == pool);
+        let volumes = state.volume_placements.iter().filter(|(_, row)| names_it(row));
+        let users: Vec<String> = volumes
+            .map(|(volume, _)| format!("volume {}", state.volume_label(*volume)))
+            .chain(
+                state
+                    .drives_in(pool)
+                    .filter(|d| state.is_whole_drive(*d))
+                    .map(|drive| format!("drive {drive}")),
+            )
+            .chain(state.pool_users(pool))
+            .collect();
+        if !users.is_empty() {
+            return Err(PoolRefusal::PoolInUse { pool: pool.into(), users }.into());
+        }
+        state.pools.remove(pool);
+        state.log_event(at, EventKind::Pools(PoolEvent::Deleted { pool: pool.into() }));
+        Ok(AdminResponse::Done)
+    }
+}
+
+impl Apply for VolumeMove {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
+    }
+
+    /// Responds with `JobStarted`, or with `Done` if no replica has to move.
+    ///
+    /// Refuses an invalid placement, and a volume that is frozen, not ready or moving elsewhere. Only the leader knows
+    /// whether there is enough space.
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let VolumeMove { volume, to } = self.clone();
+        state.check_move(volume, &to)?;
+        if let Some(job) = state.volume_move(volume) {
+            return Ok(AdminResponse::of(&JobStarted { job }));
+        }
+        let name = state.volume_label(volume);
+        let old = state.placement(volume);
+        // The new pool may allow more automatic copies.
+        state.record_change(Change::Nodes);
+        if state.misplaced_replicas(volume, &to) == 0 {
+            if old != to {
+                state.set_initial_placement(volume, to.clone());
+                state.log_event(at, EventKind::Pools(PoolEvent::Placed { name, to }));
+            }
+            return Ok(AdminResponse::Done);
+        }
+        state.set_volume_row(volume, VolumePlacement { placement: to.clone(), previous: Some(old) });
+        let job = state.start_move(at, format!("volume {name}"), MoveKind::MoveVolume(volume));
+        state.log_event(at, EventKind::Pools(PoolEvent::Moving { name, to }));
+        Ok(AdminResponse::of(&JobStarted { job }))
+    }
+}
+
+impl MetaState {
     /// Checks an assignment of drives. The leader does so too, before it examines the capacity.
-    pub fn check_pool_op(&self, op: &PoolOp) -> Result<(), AdminRefusal> {
-        let PoolOp::Assign { pool, create, from, drives, keep_data } = op else { return Ok(()) };
+    pub(crate) fn check_pool_assign(&self, op: &PoolAssign) -> Result<(), AdminRefusal> {
+        let PoolAssign { pool, create, from, drives, keep_data } = op;
         if self.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }
@@ -89,7 +229,7 @@ impl MetaState {
         if self.pool_exists(pool) {
             return Err(PoolRefusal::PoolExists { pool: pool.into() }.into());
         }
-        if self.pools.names.len() >= POOLS_MAX {
+        if self.pools.len() >= POOLS_MAX {
             return Err(PoolRefusal::TooManyPools { max: POOLS_MAX as u64 }.into());
         }
         Ok(())
@@ -114,8 +254,7 @@ impl MetaState {
     }
 
     fn add_pool(&mut self, at: u64, pool: &str) {
-        self.pools.names.insert(pool.to_owned());
-        self.mark_dirty(Key::Pools);
+        self.pools.insert(pool.to_owned(), Pool {});
         self.log_event(at, EventKind::Pools(PoolEvent::Created { pool: pool.into() }));
     }
 
@@ -128,7 +267,7 @@ impl MetaState {
     ) -> AdminResponse {
         let displaced = self.displaced_volumes(pool, drives);
         let changed = Vec::from_iter(drives.iter().copied().filter(|drive| self.pool_of(*drive) != pool));
-        let before = self.replicas_to_relocate(JobKind::PoolChange);
+        let before = self.replicas_to_relocate(MoveKind::PoolChange(()));
         for drive in drives {
             self.update_drive_row(*drive, |row| {
                 row.pool = (pool != DEFAULT_POOL).then(|| pool.to_owned());
@@ -152,13 +291,12 @@ impl MetaState {
         if displaced.is_empty() {
             return AdminResponse::Done;
         }
-        if let Some(job) = self.running_move(JobKind::PoolChange) {
-            let added = self.replicas_to_relocate(JobKind::PoolChange).saturating_sub(before);
-            self.jobs.entry(job).and_modify(|row| row.replicas += added);
-            self.mark_dirty(Key::Job(job));
+        if let Some(job) = self.running_move(MoveKind::PoolChange(())) {
+            let added = self.replicas_to_relocate(MoveKind::PoolChange(())).saturating_sub(before);
+            self.extend_move(at, job, added);
         }
-        let job = self.start_move(at, "drives that changed pools".into(), JobKind::PoolChange);
-        AdminResponse::JobStarted { job }
+        let job = self.start_move(at, "drives that changed pools".into(), MoveKind::PoolChange(()));
+        AdminResponse::of(&JobStarted { job })
     }
 
     /// Makes the volume join another pool if that holds all of its replicas, or all of those of branch `only`.
@@ -182,57 +320,12 @@ impl MetaState {
         }
     }
 
-    fn apply_pool_delete(&mut self, at: u64, pool: &str) -> Decision {
-        self.check_pool_exists(pool)?;
-        if pool == DEFAULT_POOL {
-            return Err(PoolRefusal::DefaultPool.into());
-        }
-        let names_it = |row: &VolumeRow| row.previous.iter().chain([&row.placement]).any(|p| p.pool == pool);
-        let volumes = self.pools.volumes.iter().filter(|(_, row)| names_it(row));
-        let users: Vec<String> = volumes
-            .map(|(volume, _)| format!("volume {}", self.volume_label(*volume)))
-            .chain(
-                self.drives_in(pool)
-                    .filter(|d| self.is_whole_drive(*d))
-                    .map(|drive| format!("drive {drive}")),
-            )
-            .chain(self.pool_users(pool))
-            .collect();
-        if !users.is_empty() {
-            return Err(PoolRefusal::PoolInUse { pool: pool.into(), users }.into());
-        }
-        self.pools.names.remove(pool);
-        self.mark_dirty(Key::Pools);
-        self.log_event(at, EventKind::Pools(PoolEvent::Deleted { pool: pool.into() }));
-        Ok(AdminResponse::Done)
-    }
-
-    fn apply_drive_register(&mut self, at: u64, registration: &Registration) -> Decision {
-        let Registration { node, drive, capacity, path, pool, media } = registration;
-        let pool = pool.as_ref().filter(|pool| *pool != DEFAULT_POOL && !self.drives.contains_key(drive));
-        let missing = pool.filter(|pool| !self.pool_exists(pool));
-        missing.into_iter().try_for_each(|pool| check_name(pool))?;
-        self.apply_drive_add(at, *node, *drive, *capacity, path)?;
-        missing.into_iter().for_each(|pool| self.add_pool(at, pool));
-        self.update_drive_row(*drive, |row| {
-            row.pool = pool.cloned().or(row.pool.take());
-            row.detected = media.or(row.detected);
-        });
-        if let Some(pool) = pool.filter(|_| self.is_whole_drive(*drive)) {
-            self.log_event(
-                at,
-                EventKind::Pools(PoolEvent::Assigned { pool: pool.clone(), drives: vec![*drive] }),
-            );
-        }
-        Ok(AdminResponse::Done)
-    }
-
     /// Sets the placement of a volume whose replicas were just planned for it. The pool must exist.
     pub fn set_initial_placement(&mut self, volume: VolumeId, placement: Placement) {
-        self.set_volume_row(volume, VolumeRow { placement, previous: None });
+        self.set_volume_row(volume, VolumePlacement { placement, previous: None });
     }
 
-    /// Checks that [`MetaState::move_volume`] would succeed.
+    /// Checks that [`VolumeMove`] would succeed.
     pub(crate) fn check_move(&self, volume: VolumeId, to: &Placement) -> Result<(), AdminRefusal> {
         let row = self.live_volume(volume)?;
         self.branches_of(volume).try_for_each(|branch| self.check_not_frozen(branch))?;
@@ -243,54 +336,26 @@ impl MetaState {
             return Err(AdminRefusal::JobInProgress { name, job, kind });
         }
         // A pending placement was planned for the old pool.
-        if self.branches[&row.branch].phase != Phase::Ready {
+        if self.branches[&row.branch].phase() != Phase::Ready {
             return Err(AdminRefusal::NotReady { name: row.name.clone() });
         }
         self.check_placement(to, self.copies_of(volume))
     }
 
-    /// Changes the volume's placement. Responds with `JobStarted`, or with `Done` if no replica has to move.
-    ///
-    /// # Errors
-    ///
-    /// Refuses an invalid placement, and a volume that is frozen, not ready or moving elsewhere. Only the leader knows
-    /// whether there is enough space.
-    pub fn move_volume(&mut self, at: u64, volume: VolumeId, to: Placement) -> Decision {
-        self.check_move(volume, &to)?;
-        if let Some(job) = self.volume_move(volume) {
-            return Ok(AdminResponse::JobStarted { job });
-        }
-        let name = self.volume_label(volume);
-        let old = self.placement(volume);
-        // The new pool may allow more automatic copies.
-        self.record_change(Change::Nodes);
-        if self.misplaced_replicas(volume, &to) == 0 {
-            if old != to {
-                self.set_initial_placement(volume, to.clone());
-                self.log_event(at, EventKind::Pools(PoolEvent::Placed { name, to }));
-            }
-            return Ok(AdminResponse::Done);
-        }
-        self.set_volume_row(volume, VolumeRow { placement: to.clone(), previous: Some(old) });
-        let job = self.start_move(at, format!("volume {name}"), JobKind::MoveVolume { volume });
-        self.log_event(at, EventKind::Pools(PoolEvent::Moving { name, to }));
-        Ok(AdminResponse::JobStarted { job })
-    }
-
     /// Updates the rows after a job of this kind has ended. A cancelled move restores the previous placement,
     /// unless that can no longer hold all copies.
-    pub(crate) fn end_relocation(&mut self, kind: JobKind, state: JobState) {
+    pub(crate) fn end_relocation(&mut self, kind: MoveKind, state: JobState) {
         match kind {
-            JobKind::MoveVolume { volume } => {
-                let VolumeRow { placement, previous } =
-                    self.pools.volumes.get(&volume).cloned().unwrap_or_default();
+            MoveKind::MoveVolume(volume) => {
+                let VolumePlacement { placement, previous } =
+                    self.volume_placements.get(&volume).cloned().unwrap_or_default();
                 let restored = previous.filter(|previous| {
                     state == JobState::Cancelled
                         && self.check_placement(previous, self.copies_of(volume)).is_ok()
                 });
                 self.set_initial_placement(volume, restored.unwrap_or(placement));
             }
-            JobKind::PoolChange => {
+            MoveKind::PoolChange(()) => {
                 for drive in Vec::from_iter(self.clearing_drives()) {
                     self.update_drive_row(drive, |row| row.clearing = false);
                 }
@@ -301,34 +366,33 @@ impl MetaState {
 
     /// Removes the row of a volume that is being erased, and aborts its move.
     pub(crate) fn forget_placement(&mut self, at: u64, volume: VolumeId) {
-        self.end_move(at, JobKind::MoveVolume { volume }, JobState::Aborted);
-        self.set_volume_row(volume, VolumeRow::default());
+        self.end_move(at, MoveKind::MoveVolume(volume), JobState::Aborted);
+        self.set_volume_row(volume, VolumePlacement::default());
     }
 
     /// Removes the row of a drive that is being removed.
     pub(crate) fn forget_drive_pool(&mut self, drive: DriveId) {
-        self.update_drive_row(drive, |row| *row = DriveRow::default());
+        self.update_drive_row(drive, |row| *row = DrivePlacement::default());
     }
 
-    fn set_volume_row(&mut self, volume: VolumeId, row: VolumeRow) {
-        let old = self.pools.volumes.remove(&volume).unwrap_or_default();
-        if old != row {
-            self.mark_dirty(Key::Placement(volume));
-        }
-        if row != VolumeRow::default() {
-            self.pools.volumes.insert(volume, row);
+    fn set_volume_row(&mut self, volume: VolumeId, row: VolumePlacement) {
+        if row == VolumePlacement::default() {
+            self.volume_placements.remove(&volume);
+        } else {
+            self.volume_placements.insert(volume, row);
         }
     }
 
-    fn update_drive_row(&mut self, drive: DriveId, update: impl FnOnce(&mut DriveRow)) {
-        let old = self.pools.drives.remove(&drive).unwrap_or_default();
-        let mut row = old.clone();
+    fn update_drive_row(&mut self, drive: DriveId, update: impl FnOnce(&mut DrivePlacement)) {
+        let mut row = self.drive_placements.remove(&drive).unwrap_or_default();
         update(&mut row);
-        if old != row {
-            self.mark_dirty(Key::DrivePool(drive));
-        }
-        if row != DriveRow::default() {
-            self.pools.drives.insert(drive, row);
+        if row != DrivePlacement::default() {
+            self.drive_placements.insert(drive, row);
         }
     }
+}
+
+/// Returns `None` for the value that stands for a missing field.
+fn specified(media: Media) -> Option<Media> {
+    (media != Media::Unspecified).then_some(media)
 }

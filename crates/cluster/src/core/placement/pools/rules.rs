@@ -2,16 +2,18 @@
 
 use super::PoolRefusal;
 use crate::core::branches::layouts::Layout;
-use crate::core::commands::command::Plan;
 use crate::core::commands::total;
 use crate::core::commands::validate::check_name;
-use crate::core::jobs::rows::JobKind;
+use crate::core::placement::plan::Plan;
 use crate::state::MetaState;
+use crate::stored::VolumePlacement;
+use crate::stored::move_job::MoveKind;
 use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};
-use schema::placement::{DEFAULT_POOL, FailureDomain, Media, Placement};
+use schema::placement::DEFAULT_POOL;
 use schema::refusal::AdminRefusal;
-use schema::v1;
+use schema::rows::Placement;
+use schema::v1::{self, FailureDomain, Media};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn count(n: usize) -> u32 {
@@ -31,10 +33,10 @@ impl Placements {
         let default = Placement::default();
         let mut known = BTreeMap::from([(&default, 0)]);
         let mut all = vec![default.clone()];
-        let mut numbers = Map::with_capacity_and_hasher(state.pools.volumes.len(), Default::default());
+        let mut numbers = Map::with_capacity_and_hasher(state.volume_placements.len(), Default::default());
         // Both collections are in the order of the volumes.
         let mut branches = state.index.branches.iter().peekable();
-        for (volume, row) in &state.pools.volumes {
+        for (volume, row) in &state.volume_placements {
             let number = *known.entry(&row.placement).or_insert_with(|| {
                 all.push(row.placement.clone());
                 all.len() - 1
@@ -55,27 +57,28 @@ impl Placements {
 impl MetaState {
     /// Returns whether there is any pool besides the default one.
     pub fn has_pools(&self) -> bool {
-        !self.pools.names.is_empty()
+        !self.pools.is_empty()
     }
 
     /// Returns whether any volume is restricted to a part of the drives.
     pub fn has_placements(&self) -> bool {
-        self.has_pools() || !self.pools.volumes.is_empty()
+        self.has_pools() || !self.volume_placements.is_empty()
     }
 
     /// Returns whether the pool exists. The default pool always does.
     pub fn pool_exists(&self, pool: &str) -> bool {
-        pool == DEFAULT_POOL || self.pools.names.contains(pool)
+        pool == DEFAULT_POOL || self.pools.contains_key(pool)
     }
 
     /// Returns the name of the drive's pool.
     pub fn pool_of(&self, drive: DriveId) -> &str {
-        self.pools.drives.get(&drive).and_then(|row| row.pool.as_deref()).unwrap_or(DEFAULT_POOL)
+        self.drive_placements.get(&drive).and_then(|row| row.pool.as_deref()).unwrap_or(DEFAULT_POOL)
     }
 
     /// Returns the drive's media type, if it is known.
     pub fn media_of(&self, drive: DriveId) -> Option<Media> {
-        self.pools.drives.get(&drive).and_then(|row| row.chosen.or(row.detected))
+        let row = self.drive_placements.get(&drive)?;
+        Media::try_from(row.chosen.or(row.detected)?).ok()
     }
 
     /// Returns the largest pool whose drives in service are all of this media type.
@@ -90,7 +93,7 @@ impl MetaState {
     }
 
     fn pool_names(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(DEFAULT_POOL).chain(self.pools.names.iter().map(String::as_str))
+        std::iter::once(DEFAULT_POOL).chain(self.pools.keys().map(String::as_str))
     }
 
     pub(super) fn drives_in(&self, pool: &str) -> impl Iterator<Item = DriveId> {
@@ -99,7 +102,7 @@ impl MetaState {
 
     /// Returns where the volume's replicas belong. During a move, that is the destination.
     pub fn placement(&self, volume: VolumeId) -> Placement {
-        self.pools.volumes.get(&volume).map(|row| row.placement.clone()).unwrap_or_default()
+        self.volume_placements.get(&volume).map(|row| row.placement.clone()).unwrap_or_default()
     }
 
     /// Returns the placement of the branch's volume.
@@ -117,14 +120,15 @@ impl MetaState {
         let zone = || self.zone_of(drive);
         self.pool_of(drive) == placement.pool
             && (placement.zones.is_empty() || placement.zones.contains(zone()))
-            && (placement.domain == FailureDomain::Node || !zone().is_empty())
+            && (!placement.has_copy_per_zone() || !zone().is_empty())
     }
 
     /// Returns a value that two drives share if they are in the same failure domain.
     pub fn domain_of(&self, placement: &Placement, drive: DriveId) -> (&str, NodeId) {
-        match placement.domain {
-            FailureDomain::Node => ("", self.drives[&drive].node),
-            FailureDomain::Zone => (self.zone_of(drive), NodeId(0)),
+        if placement.has_copy_per_zone() {
+            (self.zone_of(drive), NodeId(0))
+        } else {
+            ("", self.drives[&drive].node)
         }
     }
 
@@ -146,9 +150,12 @@ impl MetaState {
     ///
     /// # Errors
     ///
-    /// Refuses an unknown pool or zone, and a placement with fewer failure domains than copies.
+    /// Refuses an unknown pool, kind of domain or zone, and a placement with fewer failure domains than copies.
     pub fn check_placement(&self, placement: &Placement, copies: u8) -> Result<(), AdminRefusal> {
         self.check_pool_exists(&placement.pool)?;
+        if placement.domain() == FailureDomain::Unspecified {
+            return Err(PoolRefusal::BadDomain { word: "unknown".into() }.into());
+        }
         for zone in &placement.zones {
             check_name(zone)?;
             if !self.nodes.values().any(|node| node.zone == *zone) {
@@ -181,7 +188,7 @@ impl MetaState {
             && self.has_pools()
             && self.drives_in(DEFAULT_POOL).count() == 0
         {
-            PoolRefusal::PoolRequired { pools: self.pools.names.iter().cloned().collect() }.into()
+            PoolRefusal::PoolRequired { pools: self.pools.keys().cloned().collect() }.into()
         } else {
             PoolRefusal::TooFewDomains { placement: placement.clone(), need, have, full }.into()
         }
@@ -202,7 +209,7 @@ impl MetaState {
         let mut zones = Vec::new();
         let mut is_misplaced = |drive: &DriveId| {
             let zone = self.zone_of(*drive);
-            let is_taken = placement.domain == FailureDomain::Zone && zones.contains(&zone);
+            let is_taken = placement.has_copy_per_zone() && zones.contains(&zone);
             let is_allowed = self.allows(placement, *drive);
             zones.extend(is_allowed.then_some(zone));
             is_taken || !is_allowed
@@ -216,7 +223,7 @@ impl MetaState {
             let (allowed, others): (Vec<_>, Vec<_>) =
                 self.drives_of(branch).into_iter().partition(|(drive, _)| self.allows(placement, *drive));
             let zones = BTreeSet::from_iter(allowed.iter().map(|(drive, _)| self.zone_of(*drive)));
-            if placement.domain == FailureDomain::Node || zones.len() == allowed.len() {
+            if !placement.has_copy_per_zone() || zones.len() == allowed.len() {
                 return others.iter().map(|(_, replicas)| u64::from(*replicas)).sum();
             }
             let misplaced = |config| self.misplaced_members(placement, &config).len() as u64;
@@ -257,12 +264,12 @@ impl MetaState {
             BTreeSet::from_iter(zones).len() < members && members <= usize::from(layout.copies)
         };
         layout.drives().any(|drive| !self.is_clearing(drive) && !self.allows(placement, drive))
-            || (placement.domain == FailureDomain::Zone && shares_zone())
+            || (placement.has_copy_per_zone() && shares_zone())
     }
 
     /// Returns the highest number of copies among the volume's branches.
     pub(crate) fn copies_of(&self, volume: VolumeId) -> u8 {
-        self.branches_of(volume).map(|branch| self.branches[&branch].class.copies).max().unwrap_or(1)
+        self.branches_of(volume).map(|branch| self.branches[&branch].class.copies()).max().unwrap_or(1)
     }
 
     /// Returns the branches whose placement does not allow the drive, each with its number of replicas there.
@@ -274,24 +281,24 @@ impl MetaState {
 
     /// Returns whether replicas of another pool are being moved off the drive.
     pub fn is_clearing(&self, drive: DriveId) -> bool {
-        self.pools.drives.get(&drive).is_some_and(|row| row.clearing)
+        self.drive_placements.get(&drive).is_some_and(|row| row.clearing)
     }
 
     /// Returns the drives that have changed pools and are being cleared of foreign replicas.
     pub fn clearing_drives(&self) -> impl Iterator<Item = DriveId> {
-        self.pools.drives.iter().filter(|(_, row)| row.clearing).map(|(drive, _)| *drive)
+        self.drive_placements.iter().filter(|(_, row)| row.clearing).map(|(drive, _)| *drive)
     }
 
     /// Returns the volume's running move.
     pub fn volume_move(&self, volume: VolumeId) -> Option<JobId> {
-        self.running_move(JobKind::MoveVolume { volume })
+        self.running_move(MoveKind::MoveVolume(volume))
     }
 
     /// Returns the branches whose replicas a job of this kind has to move. Drains and balancing have none.
-    pub fn relocating_branches(&self, kind: JobKind) -> BTreeSet<BranchId> {
+    pub fn relocating_branches(&self, kind: MoveKind) -> BTreeSet<BranchId> {
         match kind {
-            JobKind::MoveVolume { volume } => self.branches_of(volume).collect(),
-            JobKind::PoolChange => {
+            MoveKind::MoveVolume(volume) => self.branches_of(volume).collect(),
+            MoveKind::PoolChange(()) => {
                 self.clearing_drives().flat_map(|d| self.foreign_branches(d)).map(|(b, _)| b).collect()
             }
             _ => BTreeSet::new(),
@@ -299,10 +306,10 @@ impl MetaState {
     }
 
     /// Returns the number of replicas that a job of this kind has yet to move. Drains and balancing have none.
-    pub(crate) fn replicas_to_relocate(&self, kind: JobKind) -> u64 {
+    pub(crate) fn replicas_to_relocate(&self, kind: MoveKind) -> u64 {
         match kind {
-            JobKind::MoveVolume { volume } => self.misplaced_replicas(volume, &self.placement(volume)),
-            JobKind::PoolChange => {
+            MoveKind::MoveVolume(volume) => self.misplaced_replicas(volume, &self.placement(volume)),
+            MoveKind::PoolChange(()) => {
                 self.clearing_drives().flat_map(|d| self.foreign_branches(d)).map(|(_, n)| u64::from(n)).sum()
             }
             _ => 0,
@@ -322,7 +329,7 @@ impl MetaState {
                     .filter(|drive| self.is_whole_drive(*drive))
                     .map(|drive| drive.0)
                     .collect(),
-                media: media.into_iter().map(|media| v1::Media::from(media).into()).collect(),
+                media: media.into_iter().map(i32::from).collect(),
                 volumes: count(sizes.len()),
                 // metad adds the other amounts from the nodes' reports.
                 capacity: Some(v1::CapacitySummary {
@@ -346,7 +353,7 @@ impl MetaState {
                 .into_iter()
                 .filter(|pool| *pool != placement.pool)
                 .collect(),
-            failure_domain: v1::FailureDomain::from(placement.domain).into(),
+            failure_domain: placement.domain,
             zones: placement.zones.into_iter().collect(),
             pool: placement.pool,
         }
@@ -354,10 +361,12 @@ impl MetaState {
 
     /// Returns whether the rows refer only to pools, drives and volumes that exist.
     pub(crate) fn pools_are_consistent(&self) -> bool {
-        let has_pools = |row: &super::VolumeRow| {
+        let has_pools = |row: &VolumePlacement| {
             row.previous.iter().chain([&row.placement]).all(|placement| self.pool_exists(&placement.pool))
         };
-        self.pools.drives.keys().all(|d| self.drives.contains_key(d) && self.pool_exists(self.pool_of(*d)))
-            && self.pools.volumes.iter().all(|(v, row)| self.any_volume(*v).is_some() && has_pools(row))
+        self.drive_placements
+            .keys()
+            .all(|d| self.drives.contains_key(d) && self.pool_exists(self.pool_of(*d)))
+            && self.volume_placements.iter().all(|(v, row)| self.any_volume(*v).is_some() && has_pools(row))
     }
 }

@@ -3,12 +3,11 @@
 //! Unlike a placement, avoidance is only the leader's preference. No command is refused because of it, so a wrong
 //! measurement cannot block a rebuild.
 
-use crate::features::projects::Resolved;
 use crate::state::MetaState;
 use proto::{BranchId, DriveId, Span, VolumeId};
 use schema::catalog::Layers;
-use schema::placement::Placement;
-use schema::properties::Property;
+use schema::properties::{Properties, Property};
+use schema::rows::Placement;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A drive becomes slow when its latency exceeds both this multiple of its pool's reference and `SLOW_MIN`. It stays
@@ -27,11 +26,11 @@ pub struct Destination {
 impl MetaState {
     /// Returns whether the drive, or the drive of which it is a slice, is marked as slow.
     pub fn is_slow(&self, drive: DriveId) -> bool {
-        self.pools.drives.get(&self.whole_drive(drive)).is_some_and(|row| row.slow.is_some())
+        self.drive_placements.get(&self.whole_drive(drive)).is_some_and(|row| row.slow)
     }
 
     fn slow_slices(&self) -> impl Iterator<Item = DriveId> {
-        let marked = self.pools.drives.iter().filter(|(_, row)| row.slow.is_some());
+        let marked = self.drive_placements.iter().filter(|(_, row)| row.slow);
         marked.flat_map(|(drive, _)| self.slices_of(*drive))
     }
 
@@ -49,10 +48,10 @@ impl MetaState {
         Destination { placement: self.placement(volume), avoided: self.avoided_by(&self.layers_of(volume)) }
     }
 
-    /// Returns the destination of the volume `name`, which is about to be created.
-    pub fn new_destination(&self, name: &str, resolved: &Resolved) -> Destination {
-        let avoided = self.avoided_by(&self.layers(name, Some(&resolved.entry.local)));
-        Destination { placement: resolved.placement.clone(), avoided }
+    /// Returns the destination of the volume `name`, which is about to be created with its own properties `local`.
+    pub fn new_destination(&self, name: &str, placement: &Placement, local: &Properties) -> Destination {
+        let avoided = self.avoided_by(&self.layers(name, Some(local)));
+        Destination { placement: placement.clone(), avoided }
     }
 
     /// Returns the branches that have `latency=low` and a replica on a slow drive. Branches in the trash or from before
@@ -71,7 +70,7 @@ impl MetaState {
     /// Returns whether the branch's placement has a failure domain with a fast drive for each copy.
     pub fn fits_on_fast_drives(&self, branch: BranchId) -> bool {
         let domains = self.count_domains(&self.branch_placement(branch), &self.slow_slices().collect());
-        self.branches.get(&branch).is_some_and(|row| domains >= usize::from(row.class.copies))
+        self.branches.get(&branch).is_some_and(|row| domains >= usize::from(row.class.copies()))
     }
 
     /// Returns the whole drives whose mark contradicts their measured `latency`.

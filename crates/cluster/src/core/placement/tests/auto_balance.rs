@@ -1,10 +1,11 @@
 //! Balancing by space: it starts by itself, converges, and never moves a replica back.
 
+use crate::stored::Place;
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{balance_request, cancel_request};
-use crate::{JobState, Op};
 use proptest::prelude::*;
 use proto::{BranchId, JobId, Span};
+use schema::v1::JobState;
 use std::collections::BTreeSet;
 
 /// One percent of a fake drive's capacity, in bytes.
@@ -42,13 +43,13 @@ fn fullest(fleet: &Fleet) -> u64 {
 /// cluster then stays idle. Returns the number of moves.
 fn converge(fleet: &mut Fleet) -> usize {
     fleet.until("balanced", 600, |fleet| {
-        !fleet.state.jobs().is_empty() && fleet.state.jobs().values().all(|job| job.state == JobState::Done)
+        !fleet.state.jobs().is_empty() && fleet.state.jobs().values().all(|job| job.state() == JobState::Done)
     });
     fleet.settle(90);
     fleet.assert_idle(20);
     let mut left = BTreeSet::new();
     for op in &fleet.log {
-        let Op::Place { branch, items, .. } = op else { continue };
+        let Some(Place { branch, items, .. }) = op.get() else { continue };
         for item in items {
             assert!(!left.contains(&(*branch, item.chunk, Some(item.drive))), "{branch} {item:?} moves back");
             left.insert((*branch, item.chunk, item.replaces));

@@ -1,10 +1,14 @@
 //! Jobs that move replicas (drain and balance), and the relocation of a resync that makes no progress.
 
+use crate::stored::{
+    Balance, DriveRetire, JobCancel, JobStarted, MoveFinished, MoveJob, NodeDrain, NodeRemove,
+};
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{balance_request, cancel_request, drain_node_request};
 use crate::testing::{World, drive_of, message_of};
-use crate::{AdminRefusal, AdminResponse, JobKind, JobState, Op};
+use crate::{AdminRefusal, AdminResponse};
 use proto::{BranchId, JobId, NodeId, Span};
+use schema::v1::{JobKind, JobState};
 use schema::{rpc, v1};
 
 fn job(fleet: &mut Fleet, id: u64) -> v1::Job {
@@ -15,7 +19,7 @@ fn drain(fleet: &mut Fleet, n: u32) -> u64 {
     message_of(rpc::DrainNode, fleet.admin(drain_node_request(n, true))).job.expect("a job starts").id
 }
 fn started(id: u64) -> Result<AdminResponse, AdminRefusal> {
-    Ok(AdminResponse::JobStarted { job: JobId(id) })
+    Ok(AdminResponse::of(&JobStarted { job: JobId(id) }))
 }
 /// Returns the number of replicas on each node.
 fn loads(fleet: &Fleet) -> Vec<u64> {
@@ -33,7 +37,7 @@ fn run_until_job_ends(fleet: &mut Fleet, id: u64, branch: BranchId, secs: u64) {
             .map(|(_, c)| c.in_sync_count())
             .min();
         assert!(least >= Some(3), "{least:?}");
-        if fleet.state.jobs()[&JobId(id)].state != JobState::Running {
+        if fleet.state.jobs()[&JobId(id)].state() != JobState::Running {
             return;
         }
     }
@@ -64,15 +68,18 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     // Cancelling returns the node to service. Replicas that have moved stay where they are.
     fleet.admin(cancel_request(JobId(1))).expect("the job is running");
     assert!(!fleet.state.nodes()[&NodeId(n)].drain);
-    assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Cancelled);
+    assert_eq!(fleet.state.jobs()[&JobId(1)].state(), JobState::Cancelled);
     fleet.until_healthy("v", 60);
     fleet.fill = 50;
     assert_eq!(drain(&mut fleet, n), 2);
     run_until_job_ends(&mut fleet, 2, branch, 60);
-    assert_eq!((fleet.replicas_on_node(branch, n), fleet.state.jobs()[&JobId(2)].state), (0, JobState::Done));
+    assert_eq!(
+        (fleet.replicas_on_node(branch, n), fleet.state.jobs()[&JobId(2)].state()),
+        (0, JobState::Done)
+    );
     assert!(fleet.state.nodes()[&NodeId(n)].drain, "the node stays marked as drained");
     fleet.admin(drain_node_request(n, false)).expect("the drain is revoked");
-    assert_eq!(fleet.state.jobs()[&JobId(2)].state, JobState::Done);
+    assert_eq!(fleet.state.jobs()[&JobId(2)].state(), JobState::Done);
 }
 
 #[test]
@@ -95,11 +102,11 @@ fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
     fleet.guest(1, held);
     assert_eq!(loads(&fleet).iter().sum::<u64>(), 180);
     fleet.add(5);
-    assert_eq!(fleet.state.jobs()[&JobId(1)].kind, JobKind::Balance);
+    assert_eq!(fleet.state.jobs()[&JobId(1)].kind(), JobKind::Balance);
     run_until_job_ends(&mut fleet, 1, held, 300);
     let after = loads(&fleet);
     assert!(after[4] >= 25 && after.iter().all(|l| (25..=50).contains(l)), "36 would be even: {after:?}");
-    assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Done);
+    assert_eq!(fleet.state.jobs()[&JobId(1)].state(), JobState::Done);
     fleet.until("surplus replicas pruned", 60, |fleet| {
         let no_surplus =
             |b| fleet.state.chunks(b).expect("the object exists").iter().all(|(_, c)| c.members.len() == 3);
@@ -159,24 +166,24 @@ fn a_stalled_resync_is_placed_elsewhere() {
 #[test]
 fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
     let (mut world, _, branch) = World::with_volume(4, 16 << 20);
-    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(1), drain: true }), started(1));
+    assert_eq!(world.admin(NodeDrain { node: NodeId(1), drain: true }), started(1));
     assert_eq!(
-        world.admin(Op::DriveRetire { drive: drive_of(1), retire: true }),
+        world.admin(DriveRetire { drive: drive_of(1), retire: true }),
         started(2),
         "retiring the drive is a separate job"
     );
-    assert!(!world.internal(Op::MoveFinished { job: JobId(1) }), "one replica remains");
-    assert_eq!(world.state.jobs()[&JobId(1)].replicas, 1);
-    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(3));
-    assert!(world.internal(Op::MoveFinished { job: JobId(3) }));
-    assert!(!world.internal(Op::MoveFinished { job: JobId(3) }), "the job has already ended");
-    world.admin(Op::JobCancel { job: JobId(2) }).expect("the job is running");
+    assert!(!world.internal(MoveFinished { job: JobId(1) }), "one replica remains");
+    assert_eq!(world.state.jobs()[&JobId(1)].work.get::<MoveJob>().unwrap().replicas, 1);
+    assert_eq!(world.admin(NodeDrain { node: NodeId(4), drain: true }), started(3));
+    assert!(world.internal(MoveFinished { job: JobId(3) }));
+    assert!(!world.internal(MoveFinished { job: JobId(3) }), "the job has already ended");
+    world.admin(JobCancel { job: JobId(2) }).expect("the job is running");
     assert!(!world.state.drives()[&drive_of(1)].retired && world.state.nodes()[&NodeId(1)].drain);
-    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(4));
+    assert_eq!(world.admin(NodeDrain { node: NodeId(4), drain: true }), started(4));
     world.down(4);
-    world.admin(Op::NodeRemove { node: NodeId(4) }).expect("the node is empty and down");
-    assert_eq!(world.state.jobs()[&JobId(4)].state, JobState::Done);
-    assert_eq!(world.admin(Op::Balance), started(5));
-    assert_eq!(world.admin(Op::Balance), started(5));
+    world.admin(NodeRemove { node: NodeId(4) }).expect("the node is empty and down");
+    assert_eq!(world.state.jobs()[&JobId(4)].state(), JobState::Done);
+    assert_eq!(world.admin(Balance {}), started(5));
+    assert_eq!(world.admin(Balance {}), started(5));
     assert!(world.state.is_healthy(branch));
 }

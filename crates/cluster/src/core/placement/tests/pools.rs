@@ -1,15 +1,17 @@
 //! Pools, failure domains, and the jobs that move replicas between them.
 
-use crate::core::placement::pools::{FailureDomain, Media, Placement, PoolOp, Registration};
+use crate::stored::{DriveAdd, NodeRegister};
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::message_of;
 use crate::testing::requests::{
     balance_request, cancel_request, clone_request, copies_request, create_request, delete_request,
     drain_drive_request, grow_request, media_request, rollback_request, snapshot_request,
 };
-use crate::{AdminRefusal, JobState, MetaState, Op, Request};
+use crate::{AdminRefusal, MetaState, Request};
 use errors::ErrorCode;
-use proto::{BranchId, Configuration, DriveId, JobId, NodeId, ProcessNumber, Span};
+use proto::{BranchId, Configuration, DriveId, JobId, NodeId, ProcessNumber, PublicKeyId, Span};
+use schema::rows::Placement;
+use schema::v1::JobState;
 use schema::{rpc, v1};
 use std::collections::BTreeSet;
 
@@ -46,7 +48,7 @@ fn move_to(fleet: &mut Fleet, name: &str, to: Placement) -> Outcome {
     let request = v1::MoveVolumeRequest {
         name: name.into(),
         pool: to.pool,
-        failure_domain: v1::FailureDomain::from(to.domain).into(),
+        failure_domain: to.domain,
         all_zones: to.zones.is_empty(),
         zones: to.zones.into_iter().collect(),
         ..Default::default()
@@ -55,7 +57,7 @@ fn move_to(fleet: &mut Fleet, name: &str, to: Placement) -> Outcome {
 }
 
 fn by_zone() -> Placement {
-    Placement { domain: FailureDomain::Zone, ..Placement::default() }
+    Placement { domain: v1::FailureDomain::Zone.into(), ..Placement::default() }
 }
 
 /// Gives node 1 the first letter of `zones` as its zone, and so on.
@@ -65,7 +67,7 @@ pub fn set_zones(fleet: &mut Fleet, zones: &str) {
         let zone = zone.to_string();
         let address = format!("h{n}:1");
         let process = ProcessNumber(fleet.nodes[&node].process);
-        let register = Op::NodeRegister { node, zone, address, identity: n.into(), process };
+        let register = NodeRegister { node, zone, address, identity: PublicKeyId(n.into()), process };
         fleet.submit(register).expect("the node registers");
     }
 }
@@ -100,9 +102,9 @@ fn finish(fleet: &mut Fleet, job: JobId, least: usize) {
     fleet.until("the job ends", 120, |fleet| {
         let nodes = |c: Configuration| BTreeSet::from_iter(c.in_sync().map(|m| m.location.node)).len();
         assert!(configurations(fleet).all(|c| nodes(c) >= least));
-        fleet.state.jobs()[&job].state != JobState::Running
+        fleet.state.jobs()[&job].state() != JobState::Running
     });
-    assert_eq!(fleet.state.jobs()[&job].state, JobState::Done);
+    assert_eq!(fleet.state.jobs()[&job].state(), JobState::Done);
     fleet.state.check();
     assert!(MetaState::load(fleet.state.rows()).expect("the rows load") == fleet.state);
 }
@@ -218,7 +220,7 @@ fn a_cancelled_move_restores_the_placement_and_moves_nothing_more() {
 
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     fleet.admin(delete_request("v", true, false)).expect("the volume is deleted");
-    assert_eq!(fleet.state.jobs()[&id].state, JobState::Aborted);
+    assert_eq!(fleet.state.jobs()[&id].state(), JobState::Aborted);
     fleet.state.check();
 }
 
@@ -374,9 +376,15 @@ fn a_drive_registers_with_its_pool_and_media_type() {
         let node = NodeId(1);
         let path = "p".into();
         let pool = pool.map(String::from);
-        let registration =
-            Registration { node, drive: drive(n), capacity: 1 << 40, path, pool, media: Some(Media::Hdd) };
-        fleet.submit(Op::Pools(PoolOp::Register(registration))).expect("the drive is registered");
+        let registration = DriveAdd {
+            node,
+            drive: drive(n),
+            capacity: 1 << 40,
+            path,
+            pool,
+            media: Some(v1::Media::Hdd.into()),
+        };
+        fleet.submit(registration).expect("the drive is registered");
     };
     let mut fleet = Fleet::new(1);
     register(&mut fleet, 7, Some("bulk"));
@@ -388,6 +396,6 @@ fn a_drive_registers_with_its_pool_and_media_type() {
     );
     fleet.admin(media_request(drive(1), v1::Media::Ssd)).expect("the drive exists");
     register(&mut fleet, 1, None);
-    let found = [Media::Ssd, Media::Nvme].map(|media| fleet.state.pool_with_media(media));
+    let found = [v1::Media::Ssd, v1::Media::Nvme].map(|media| fleet.state.pool_with_media(media));
     assert_eq!(found, [Some("default".to_owned()), None]);
 }

@@ -1,6 +1,7 @@
 //! The order and the pace of rebuilds.
 
 use crate::Op;
+use crate::stored::Place;
 use crate::testing::fleet::{Fleet, HEARTBEAT_INTERVAL, drive};
 use crate::testing::requests::create_request;
 use proto::work::{Unit, Work};
@@ -38,10 +39,8 @@ fn chunks_with_one_copy_get_their_replacements_first() {
     let single = with_copies(1);
     let double = with_copies(2);
     assert!(double[0] < single[0]);
-    let placed = fleet.log.iter().find_map(|op| match op {
-        Op::Place { items, .. } => Some(Vec::from_iter(items.iter().map(|item| item.chunk))),
-        _ => None,
-    });
+    let first = fleet.log.iter().find_map(Op::get::<Place>);
+    let placed = first.map(|place| Vec::from_iter(place.items.iter().map(|item| item.chunk)));
     assert_eq!(placed, Some(single.into_iter().chain(double).take(256).collect()));
 }
 

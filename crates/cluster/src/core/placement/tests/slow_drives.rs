@@ -2,10 +2,10 @@
 
 use super::pools::set_zones;
 use crate::MetaState;
-use crate::features::projects::Owner;
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{balance_request, grow_request};
 use proto::{BranchId, NodeId, Span};
+use schema::rows::Owner;
 
 /// Lets the drives report these latencies in microseconds, or none for 0. Returns the nodes whose drives are then slow.
 fn report(fleet: &mut Fleet, micros: &[u64]) -> Vec<u32> {

@@ -2,36 +2,14 @@
 //!
 //! The record only informs the administrator. No read, write or repair depends on it.
 
-use crate::core::tables::Key;
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;
+use crate::stored::{Damage, DamageSet};
 use proto::control::damage::BadRun;
 use proto::{BranchId, Generation};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The lost blocks of one branch.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Damage {
-    /// When the first of them was recorded, in Unix milliseconds.
-    pub since_ms: u64,
-    /// At least one run, in ascending order.
-    pub runs: Vec<BadRun>,
-}
-
 impl MetaState {
-    /// Replaces the lost blocks of a branch. Returns false if the branch has been erased.
-    pub(crate) fn apply_damage(&mut self, at: u64, branch: BranchId, runs: &[BadRun]) -> bool {
-        if !self.branches.contains_key(&branch) {
-            return false;
-        }
-        let since_ms = self.damage.remove(&branch).map_or(at, |old| old.since_ms);
-        if !runs.is_empty() {
-            self.damage.insert(branch, Damage { since_ms, runs: runs.to_vec() });
-        }
-        self.mark_dirty(Key::Damage(branch));
-        true
-    }
-
     /// Returns all branches that have lost blocks.
     pub fn damage(&self) -> &BTreeMap<BranchId, Damage> {
         &self.damage
@@ -50,5 +28,26 @@ impl MetaState {
     /// Returns whether a snapshot or a rewind point has lost blocks.
     pub fn is_view_damaged(&self, (branch, generation): (BranchId, Generation)) -> bool {
         self.lost_runs(branch).iter().any(|run| run.is_in(generation))
+    }
+}
+
+impl Apply for DamageSet {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    /// Replaces the lost blocks of a branch. Returns false if the branch has been erased.
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let DamageSet { branch, ref runs } = *self;
+        if !state.branches.contains_key(&branch) {
+            return false;
+        }
+        let since_ms = state.damage.remove(&branch).map_or(at, |old| old.since_ms);
+        if !runs.is_empty() {
+            state.damage.insert(branch, Damage { since_ms, runs: runs.clone() });
+        }
+        true
     }
 }

@@ -3,13 +3,13 @@
 //! Only evidence changes the record. A drive that is down, or that has not read the recorded blocks since its mount,
 //! neither adds a block nor removes one. See `docs/internals/consistency.md#lost-data`.
 
-pub mod commands;
+mod commands;
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
 use crate::core::leader::Core;
 use crate::core::recovery::verify::stores;
 use crate::state::MetaState;
+use crate::stored::DamageSet;
 use errors::health_codes;
 use proto::control::damage::{BadRun, DamageQuery};
 use proto::control::{DriveStatus, WatchUpdate};
@@ -63,7 +63,7 @@ impl Core {
             self.notify(node, update);
         }
         for (branch, runs) in changes {
-            self.propose_internal(ProposalKey::Damage(branch), Op::Damage { branch, runs });
+            self.propose_internal(ProposalKey::Damage(branch), DamageSet { branch, runs }.into());
         }
     }
 }

@@ -4,12 +4,10 @@
 //! continue unaware: guests are fenced, and snapshots get another name and ID. The lost replicas leave their
 //! configurations, so they are erased if they return. See `docs/internals/consistency.md#accepting-a-stale-replica`.
 
-use crate::core::branches::rows::SnapshotState;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
-use crate::core::recovery::stale::Staleness;
-use crate::core::tables::Key;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
+use crate::stored::{SnapshotState, StaleAccept, Staleness};
 use proto::limits::NAME_MAX;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Generation, Member, MemberState,
@@ -158,10 +156,10 @@ impl MetaState {
         from: Generation,
     ) -> impl Iterator<Item = (BranchId, Generation)> {
         let all = self.snapshots.range((branch, from)..=(branch, Generation(u32::MAX)));
-        all.filter(|(_, s)| !s.hidden && s.state == SnapshotState::Sealed).map(|(key, _)| *key)
+        all.filter(|(_, s)| !s.is_hidden() && s.state() == SnapshotState::Sealed).map(|(key, _)| *key)
     }
 
-    /// Describes what [`Op::StaleAccept`](crate::Op::StaleAccept) would do to a volume now.
+    /// Describes what [`StaleAccept`] would do to a volume now.
     ///
     /// # Errors
     ///
@@ -206,40 +204,6 @@ impl MetaState {
         }
     }
 
-    pub(crate) fn apply_stale_accept(
-        &mut self,
-        at: u64,
-        volume: VolumeId,
-        confirmed: u64,
-        reason: &str,
-    ) -> Decision {
-        let (name, choices) = self.choose_all(volume)?;
-        if fingerprint(&choices) != confirmed {
-            return Err(AdminRefusal::Changed { name });
-        }
-        let mut snapshots = 0;
-        let mut incomplete_points = Vec::new();
-        for (branch, from) in self.affected_branches(&choices) {
-            self.fence_guests(at, branch);
-            incomplete_points.extend(self.points_of(branch).map(|(key, _)| key).filter(|key| key.1 >= from));
-            for key in self.snapshots_from(branch, from).collect::<Vec<_>>() {
-                self.mark_incomplete(at, key);
-                snapshots += 1;
-            }
-        }
-        for of_branch in choices.chunk_by(|left, right| left.branch == right.branch) {
-            let changes = of_branch.iter().map(|choice| (choice.chunk, choice.configuration())).collect();
-            self.set_chunks(at, of_branch[0].branch, &changes);
-        }
-        self.drop_points(&incomplete_points);
-        // `None` sorts first, so one unknown time makes the result unknown.
-        let since_ms = choices.iter().map(|choice| choice.staleness.since_ms).min().flatten();
-        let chunks = choices.len() as u64;
-        let reason = reason.to_owned();
-        self.log_event(at, EventKind::StaleAccepted { name, chunks, since_ms, snapshots, reason });
-        Ok(AdminResponse::Done)
-    }
-
     /// Ends the branch's session and seal, and prevents all its guests so far from resuming.
     fn fence_guests(&mut self, at: u64, branch: BranchId) {
         if let Some(seal) = self.branches[&branch].sealing {
@@ -253,7 +217,6 @@ impl MetaState {
         row.clean = false;
         row.migration = None;
         row.reserved_for = None;
-        self.mark_dirty(Key::Branch(branch));
         self.invalidate_earlier_guests(branch);
     }
 
@@ -273,8 +236,7 @@ impl MetaState {
         self.index.snapshots.insert((volume, new.clone()), key);
         let row = self.snapshots.get_mut(&key).expect("looked up above");
         row.name = new;
-        row.id = row.id.wrapping_add(u128::from(self.header.applied.0) << 64);
-        self.mark_dirty(Key::Snapshot(key.0, key.1));
+        row.id.0 = row.id.0.wrapping_add(u128::from(self.header.applied.0) << 64);
         let to = self.snapshot_name(key.0, key.1);
         self.log_event(at, EventKind::SnapshotRenamed { from, to });
     }
@@ -288,4 +250,41 @@ fn extends(range: &v1::StaleRange, next: &v1::StaleRange) -> bool {
     next.first == first + chunks
         && second(range) == second(next)
         && *range == v1::StaleRange { first, chunks, stale_since_ms, ..next.clone() }
+}
+
+impl Apply for StaleAccept {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let StaleAccept { volume, fingerprint: confirmed, ref reason } = *self;
+        let (name, choices) = state.choose_all(volume)?;
+        if fingerprint(&choices) != confirmed {
+            return Err(AdminRefusal::Changed { name });
+        }
+        let mut snapshots = 0;
+        let mut incomplete_points = Vec::new();
+        for (branch, from) in state.affected_branches(&choices) {
+            state.fence_guests(at, branch);
+            incomplete_points.extend(state.points_of(branch).map(|(key, _)| key).filter(|key| key.1 >= from));
+            for key in state.snapshots_from(branch, from).collect::<Vec<_>>() {
+                state.mark_incomplete(at, key);
+                snapshots += 1;
+            }
+        }
+        for of_branch in choices.chunk_by(|left, right| left.branch == right.branch) {
+            let changes = of_branch.iter().map(|choice| (choice.chunk, choice.configuration())).collect();
+            state.set_chunks(at, of_branch[0].branch, &changes);
+        }
+        state.drop_points(&incomplete_points);
+        // `None` sorts first, so one unknown time makes the result unknown.
+        let since_ms = choices.iter().map(|choice| choice.staleness.since_ms).min().flatten();
+        let chunks = choices.len() as u64;
+        let reason = reason.to_owned();
+        state.log_event(at, EventKind::StaleAccepted { name, chunks, since_ms, snapshots, reason });
+        Ok(AdminResponse::Done)
+    }
 }

@@ -6,14 +6,21 @@
 //! determine its current replicas. See `docs/internals/consistency.md#metadata-loss`.
 
 use crate::core::recovery::CONFIG_NUMBER_GAP;
+use crate::stored::{
+    Adopt, Assign, Branch, Discard, DriveAdd, DriveLost, Inventory, NodeAdded, NodeRejoin, PoolAssign,
+    Rollback, SnapshotDelete, VolumeCreate, VolumeDelete, VolumeMove, VolumePurge, VolumeRename,
+    VolumeResize, VolumeTrash,
+};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, MetaState, Op};
+use crate::{AdminRefusal, AdminResponse, MetaState};
 use MemberState::{InSync, Stale};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::{
     BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, MemberState, MountId, NodeId, ProcessNumber,
+    PublicKeyId,
 };
+use schema::rows::Placement;
 use std::collections::BTreeSet;
 
 const FROZEN: MetaResponse = MetaResponse::Refused(MetaRefusal::Frozen);
@@ -23,7 +30,7 @@ const RESTORE_MS: u64 = 1_893_456_000_000;
 /// Returns the inventory of `drive`, assuming that it is up to date with `truth`, the state of the lost
 /// metad.
 pub fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
-    let each = |(id, row): (&BranchId, &crate::Branch)| {
+    let each = |(id, row): (&BranchId, &Branch)| {
         let replicas: Vec<ReplicaInventory> = truth
             .chunks(*id)?
             .iter()
@@ -33,7 +40,7 @@ pub fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
             })
             .collect();
         let views = truth.views(*id)?;
-        let (holder, _) = row.guests[0].unwrap_or((NodeId(0), Epoch(0)));
+        let (holder, _) = row.guests()[0].unwrap_or((NodeId(0), Epoch(0)));
         let snapshots = !views.retained.is_empty() || row.generation > Generation::FIRST;
         let list = StoredRetention {
             index: views.index,
@@ -61,12 +68,9 @@ pub fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
 
 /// Replaces the state and its rows, as a restore does, and sets the clock to the time of the restore.
 fn install_state(world: &mut World, state: MetaState) {
-    world.rows = state.rows().map(|r| ((r.table, r.key), r.value)).collect();
-    world.index = state.header().applied.0;
     world.at_ms = RESTORE_MS;
     world.stopped_ms = RESTORE_MS - state.uptime_ms();
-    world.state = state;
-    world.compare();
+    world.install(state);
 }
 
 /// Restores `backup`, and returns the state as it was before.
@@ -95,7 +99,7 @@ fn report_with_mounts(
     let node = NodeId(n);
     let drive = drive_of(n);
     let from = world.state.first_epoch();
-    world.node(Op::Inventory { node, drive, from, mounts, part: 0, parts: 1, branches })
+    world.node(Inventory { node, drive, from, mounts, part: 0, parts: 1, branches })
 }
 /// Reports the inventory that node `n`'s drive has according to `truth`.
 fn report(world: &mut World, truth: &MetaState, n: u32) {
@@ -115,22 +119,18 @@ fn attach(world: &mut World, branch: BranchId, node: u32, after: Option<Epoch>) 
 /// Rejoins node `n`, which the restored state does not know, and adds its drive.
 fn rejoin(world: &mut World, n: u32) {
     let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
-    let identity = u128::from(n);
+    let identity = PublicKeyId(n.into());
     let process = ProcessNumber(1);
-    let back = Op::NodeRejoin { node, name, zone, address: "a:1".into(), identity, process };
-    assert_eq!(world.admin(back), Ok(AdminResponse::NodeAdded { node, cluster: ClusterId(77) }));
-    let add = Op::DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into() };
+    let back = NodeRejoin { node, name, zone, address: "a:1".into(), identity, process };
+    assert_eq!(world.admin(back), Ok(AdminResponse::of(&NodeAdded { node, cluster: ClusterId(77) })));
+    let add =
+        DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into(), ..Default::default() };
     world.admin(add).expect("the node's drive is added");
 }
 
 /// Creates a ready clone `c`, on the given nodes, of the first snapshot of the 48 MiB branch `b`.
 fn clone(world: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
-    let branch = b;
-    let generation = Generation(1);
-    let class = crate::Class::default();
-    let name = "c".into();
-    let size = 48 * MIB;
-    let clone = Op::CloneCreate { branch, generation, name, size, class, plan: plan_on(on, 3) };
+    let clone = VolumeCreate { plan: plan_on(on, 3), ..clone_op(b, 1, "c", 48 * MIB) };
     world.admin(clone).expect("the clone is created");
     let c = world.lookup("c").1;
     create_replicas(world, c, on[0]);
@@ -143,7 +143,7 @@ fn create_replicas(world: &mut World, branch: BranchId, node: u32) {
     let placement = a.placement.expect("the branch has a pending placement");
     let epoch = a.epoch;
     world.node(created_op(branch, epoch, placement));
-    world.internal(Op::Assign { branch, epoch, node: None });
+    world.internal(Assign { branch, epoch, node: None });
     assert_eq!(world.detach(branch, epoch), MetaResponse::Ok);
 }
 
@@ -154,10 +154,7 @@ fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
     for n in 1..=3 {
         assert!(world.state.is_frozen(branch) && !world.state.is_healthy(branch));
         assert_eq!(attach(&mut world, branch, 1, None), FROZEN);
-        let refused = world.admin(Op::VolumeSet {
-            volume,
-            change: crate::ClassChange { copies: Some(2), min_in_sync: None },
-        });
+        let refused = world.admin(copies_op(volume, 2, None));
         let Err(AdminRefusal::Frozen { reason, .. }) = refused else { panic!("changed: {refused:?}") };
         assert!(reason.contains(&drive_of(3).to_string()), "the reason names the missing drive: {reason}");
         report(&mut world, &truth, n);
@@ -175,10 +172,10 @@ fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
 fn an_unfinished_creation_or_growth_stays_pending() {
     let (mut world, volume, b) = World::with_volume(3, 32 * MIB);
     let plan = plan_on([1, 2, 3], 2);
-    let grown = world.admin(Op::VolumeResize { volume, from: 32 * MIB, to: 64 * MIB, plan });
+    let grown = world.admin(VolumeResize { volume, from: 32 * MIB, to: 64 * MIB, plan });
     assert_eq!(grown, Ok(AdminResponse::Done));
     let create = world.create_op("young", 32 * MIB, &[1, 2, 3]);
-    let Ok(AdminResponse::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
+    let volume = world.create(create);
     let creating = world.state.volumes()[&volume].branch;
     let truth = restore_current(&mut world);
     for n in 1..=3 {
@@ -207,14 +204,14 @@ fn an_unfinished_creation_or_growth_stays_pending() {
 fn an_unfinished_creation_is_not_restarted_if_a_drive_is_lost() {
     let mut world = World::with_nodes(4);
     let create = world.create_op("young", 16 * MIB, &[1, 2, 3]);
-    let Ok(AdminResponse::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
+    let volume = world.create(create);
     let creating = world.state.volumes()[&volume].branch;
     restore_current(&mut world);
     for n in [1, 2, 4] {
         report_inventory(&mut world, n, vec![]);
     }
     // The lost drive may have held the only replica of data written since the backup.
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     assert!(world.state.is_frozen(creating));
 }
 
@@ -225,7 +222,7 @@ fn an_unused_growth_is_restarted_even_if_a_drive_is_lost() {
     let (mut world, volume, branch) = World::with_volume(4, 16 * MIB);
     let before = world.state.clone();
     let plan = plan_on([2, 3, 4], 1);
-    world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
+    world.admin(VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
     let grown = world.state.clone();
     for (truth, unfreezes) in [(&before, true), (&grown, false)] {
         install_state(&mut world, grown.clone().restored(RESTORE_MS));
@@ -235,7 +232,7 @@ fn an_unused_growth_is_restarted_even_if_a_drive_is_lost() {
             report_inventory(&mut world, n, inventory);
         }
         assert!(world.state.is_frozen(branch));
-        world.admin(Op::DriveLost { drive: drive_of(4) }).unwrap();
+        world.admin(DriveLost { drive: drive_of(4) }).unwrap();
         assert_eq!(world.state.is_frozen(branch), !unfreezes);
     }
 }
@@ -255,7 +252,7 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
         let part = u32::try_from(i).unwrap();
         let from = world.state.first_epoch();
         let response =
-            world.node(Op::Inventory { node, drive, from, mounts, part, parts, branches: all[i].clone() });
+            world.node(Inventory { node, drive, from, mounts, part, parts, branches: all[i].clone() });
         assert_eq!(response, MetaResponse::Ok);
     };
     for i in [0, 1, 1, 2] {
@@ -384,7 +381,7 @@ fn a_volume_stays_frozen_if_an_in_sync_replica_was_erased() {
         world.state.is_frozen(branch),
         "the erased replica implies a newer configuration that no drive reported"
     );
-    let unknown_drive = world.admin(Op::DriveLost { drive: DriveId(5) });
+    let unknown_drive = world.admin(DriveLost { drive: DriveId(5) });
     assert!(matches!(unknown_drive, Err(AdminRefusal::NotFound { .. })), "{unknown_drive:?}");
 }
 
@@ -440,7 +437,7 @@ fn a_rolled_back_drive_can_be_declared_lost_after_it_has_reported() {
     report_inventory(&mut world, 3, vec![]);
     report_from(&mut world, &truth, &[1, 2]);
     assert!(world.state.is_frozen(branch));
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     assert!(!world.state.is_frozen(branch));
 }
 
@@ -450,7 +447,7 @@ fn a_drive_that_never_returns_can_be_declared_lost() {
     let truth = restore_current(&mut world);
     report_from(&mut world, &truth, &[1, 2]);
     assert!(world.state.is_frozen(branch));
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     assert!(!world.state.is_frozen(branch));
     assert_eq!(world.states(branch, 0), [InSync, InSync], "the lost drive is no longer a member");
 }
@@ -541,9 +538,10 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
     }
     assert!(!world.state.is_frozen(v) && world.state.volume_named("new").is_none());
     assert_eq!(attach(&mut world, branch, 1, None), FROZEN, "the guest must wait for the adoption");
-    let adopt = |name: Option<&str>| Op::Adopt { branch, name: name.map(str::to_owned) };
+    let adopt = |name: Option<&str>| Adopt { branch, name: name.map(str::to_owned) };
     assert!(matches!(world.admin(adopt(Some("v"))), Err(AdminRefusal::Exists { .. })));
-    assert!(matches!(world.admin(adopt(None)), Ok(AdminResponse::VolumeCreated { .. })));
+    let adopted = world.admin(adopt(None)).unwrap();
+    assert_eq!(adopted, volume_created(world.lookup("new").0));
     assert_eq!(world.lookup("new").1, branch);
     assert_eq!(world.state.branches()[&branch].geometry.size, 32 * MIB);
     assert!(is_attached(&attach(&mut world, branch, 1, None)));
@@ -561,9 +559,9 @@ fn an_unknown_volume_is_erased_only_by_an_explicit_discard() {
     let (_, branch) = world.volume("new", 16 * MIB, &[1, 2, 3]);
     let truth = restore(&mut world, &backup);
     report_from(&mut world, &truth, &[1, 2, 3]);
-    assert_eq!(world.admin(Op::Discard { branch }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(Discard { branch }), Ok(AdminResponse::Done));
     assert_eq!(world.state.garbage(drive_of(2), 9).len(), 1);
-    assert!(matches!(world.admin(Op::Adopt { branch, name: None }), Err(AdminRefusal::NotFound { .. })));
+    assert!(matches!(world.admin(Adopt { branch, name: None }), Err(AdminRefusal::NotFound { .. })));
     assert_eq!(attach(&mut world, branch, 1, None), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
 }
 
@@ -573,7 +571,7 @@ fn an_unknown_volume_is_erased_only_by_an_explicit_discard() {
 fn a_frozen_volume_can_be_deleted_once_all_drives_have_reported() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
     restore_current(&mut world);
-    let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
+    let delete = VolumeDelete { volume, force: None, with_snapshots: true };
     for n in 1..=3 {
         let refused = world.admin(delete.clone());
         assert!(matches!(refused, Err(AdminRefusal::Frozen { .. })), "{refused:?}");
@@ -584,7 +582,7 @@ fn a_frozen_volume_can_be_deleted_once_all_drives_have_reported() {
     assert!(!world.state.is_frozen(branch) && world.state.branches().is_empty());
     // The state must still load, as it does at each start, and accept further recovery commands.
     world.compare();
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
 }
 
 /// The branch that a rollback left behind is frozen too.
@@ -595,14 +593,14 @@ fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
     let plan = plan_on([1, 2, 3], 1);
     let current_branch = branch;
     let generation = Generation(1);
-    let rollback = Op::Rollback { volume, current_branch, branch, generation, plan, safety: None };
+    let rollback = Rollback { volume, current_branch, branch, generation, plan, safety: None };
     world.admin(rollback).unwrap();
     let now = world.state.volumes()[&volume].branch;
     create_replicas(&mut world, now, 1);
     restore_current(&mut world);
     (1..=3).for_each(|n| drop(report_inventory(&mut world, n, vec![])));
     assert!(world.state.is_frozen(branch) && world.state.is_frozen(now));
-    let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
+    let delete = VolumeDelete { volume, force: None, with_snapshots: true };
     assert_eq!(world.admin(delete), Ok(AdminResponse::Done));
     assert!(world.state.branches().is_empty());
     world.compare();
@@ -618,7 +616,7 @@ fn a_volume_that_grew_onto_unknown_drives_waits_for_them() {
     let plan = plan_on([4, 5, 6], 1);
     let mut backup = three;
     assert_eq!(backup.volume("v", 16 * MIB, &[1, 2, 3]), (volume, branch));
-    world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
+    world.admin(VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
     create_replicas(&mut world, branch, 4);
     let truth = world.state.clone();
     assert_eq!(truth.branches()[&branch].geometry.size, 32 * MIB);
@@ -669,8 +667,8 @@ fn an_adopted_volume_keeps_its_number_of_copies() {
     let (_, branch) = world.volume("new", 32 * MIB, &[1, 2, 3]);
     let truth = restore(&mut world, &backup);
     (1..=2).for_each(|n| report(&mut world, &truth, n));
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
-    world.admin(Op::Adopt { branch, name: None }).expect("two of three are enough");
+    assert_eq!(world.admin(DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
+    world.admin(Adopt { branch, name: None }).expect("two of three are enough");
     assert_eq!(
         (world.state.branches()[&branch].class.copies, world.states(branch, 0)),
         (3, vec![InSync, InSync])
@@ -680,7 +678,7 @@ fn an_adopted_volume_keeps_its_number_of_copies() {
 #[test]
 fn copies_added_since_the_backup_are_kept() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
-    let set = |n| Op::VolumeSet { volume, change: crate::ClassChange { copies: Some(n), min_in_sync: None } };
+    let set = |n| copies_op(volume, n, None);
     world.admin(set(1)).unwrap();
     let backup = world.state.clone();
     world.admin(set(3)).unwrap();
@@ -696,7 +694,7 @@ fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
     world.snapshot(volume, "old").unwrap();
     world.snapshot(volume, "deleted").unwrap();
     let backup = world.state.clone();
-    world.admin(Op::SnapshotDelete { branch, generation: Generation(2), name: "deleted".into() }).unwrap();
+    world.admin(SnapshotDelete { branch, generation: Generation(2), name: "deleted".into() }).unwrap();
     world.snapshot(volume, "new").unwrap();
     let truth = restore(&mut world, &backup);
     assert_eq!(
@@ -721,18 +719,15 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
     let volume = v;
     let current_branch = branch;
     let generation = Generation(1);
-    world.admin(Op::Rollback { volume, current_branch, branch, generation, plan, safety: None }).unwrap();
+    world.admin(Rollback { volume, current_branch, branch, generation, plan, safety: None }).unwrap();
     let now = world.state.volumes()[&v].branch;
     create_replicas(&mut world, now, 1);
     let truth = restore(&mut world, &backup);
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert!(world.state.is_frozen(branch), "the old branch's head has been freed");
-    let refused = world.admin(Op::Adopt { branch: now, name: Some("other".into()) });
+    let refused = world.admin(Adopt { branch: now, name: Some("other".into()) });
     assert!(matches!(refused, Err(AdminRefusal::Frozen { .. })), "{refused:?}");
-    assert_eq!(
-        world.admin(Op::Adopt { branch: now, name: None }),
-        Ok(AdminResponse::VolumeCreated { volume: v })
-    );
+    assert_eq!(world.admin(Adopt { branch: now, name: None }), Ok(volume_created(v)));
     assert_eq!(world.state.volumes()[&v].branch, now);
     assert!(!world.state.is_frozen(branch) && world.state.retained(branch).contains(Generation(1)));
     assert!(
@@ -787,13 +782,7 @@ fn a_reused_name_is_recovered_for_the_newest_volume() {
 
         rebuild(&mut world, order, |n| if n <= 3 { before_deletion.clone() } else { truth.clone() });
         assert_eq!((world.lookup("v").1, world.lookup(&format!("v-{old}")).1), (new, old));
-        assert!(
-            world
-                .state
-                .events()
-                .values()
-                .any(|event| schema::v1::EventKind::from(&event.kind).to_string() == "NameSuperseded")
-        );
+        assert!(world.state.events().values().any(|event| event.kind().to_string() == "NameSuperseded"));
         assert!(world.pending_lists().contains(&(drive_of(1), old)), "the drives learn the new name");
     }
 }
@@ -805,7 +794,7 @@ fn names_that_were_swapped_after_the_backup_stay_swapped() {
     let (deleted, _) = world.volume("deleted", MIB, &[1, 2, 3]);
     let backup = world.state.clone();
     for (volume, from, to) in [(v, "v", "t"), (w, "w", "v"), (v, "t", "w")] {
-        world.admin(Op::VolumeRename { volume, from: from.into(), to: to.into() }).unwrap();
+        world.admin(VolumeRename { volume, from: from.into(), to: to.into() }).unwrap();
     }
     assert_eq!(world.pending_lists().len(), 6, "the drives are notified of the new names");
     world.admin(trash_op(deleted)).unwrap();
@@ -860,9 +849,7 @@ fn a_clone_reported_first_waits_for_its_parent() {
             report(&mut world, &truth, n);
         }
         if !tied {
-            world
-                .admin(Op::Adopt { branch: c, name: None })
-                .expect("an operator knows that it was flattened");
+            world.admin(Adopt { branch: c, name: None }).expect("an operator knows that it was flattened");
         }
         assert_eq!(world.state.branches()[&c].parent_linked, tied);
     }
@@ -900,7 +887,7 @@ fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
     let backup = world.state.clone();
     clone(&mut world, branch, [1, 2, 3]);
     let truth = restore(&mut world, &backup);
-    let delete = Op::SnapshotDelete { branch, generation: Generation(1), name: "s".into() };
+    let delete = SnapshotDelete { branch, generation: Generation(1), name: "s".into() };
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::Frozen { .. })));
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert!(matches!(world.admin(delete), Err(AdminRefusal::HasClones { .. })));
@@ -909,26 +896,22 @@ fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
 #[test]
 fn a_frozen_volume_does_not_expire_from_the_trash() {
     let (mut world, volume, _) = World::with_volume(3, 16 * MIB);
-    world.admin(Op::VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false }).unwrap();
+    world.admin(VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false }).unwrap();
     restore_current(&mut world);
     (1..=3).for_each(|n| drop(report_inventory(&mut world, n, vec![])));
     world.at_ms = world.stopped_ms + world.state.trash()[&volume].until_uptime_ms + 1;
-    assert!(matches!(
-        world.admin(Op::VolumePurge { volume, early: false }),
-        Err(AdminRefusal::Changed { .. })
-    ));
-    assert_eq!(world.admin(Op::VolumePurge { volume, early: true }), Ok(AdminResponse::Done));
+    assert!(matches!(world.admin(VolumePurge { volume, early: false }), Err(AdminRefusal::Changed { .. })));
+    assert_eq!(world.admin(VolumePurge { volume, early: true }), Ok(AdminResponse::Done));
 }
 
 #[test]
 fn a_volume_that_moved_after_the_backup_gets_the_pool_of_its_replicas() {
-    use crate::core::placement::pools::{Placement, PoolOp};
     let (mut world, volume, branch) = World::with_volume(6, 16 * MIB);
     let drives = [4, 5, 6].map(drive_of).into();
-    let create = PoolOp::Assign { pool: "fast".into(), create: true, from: None, drives, keep_data: false };
-    world.admin(Op::Pools(create)).expect("the drives are empty");
+    let create = PoolAssign { pool: "fast".into(), create: true, from: None, drives, keep_data: false };
+    world.admin(create).expect("the drives are empty");
     let backup = world.state.clone();
-    world.admin(Op::Pools(PoolOp::Move { volume, to: Placement::in_pool("fast") })).expect("the move starts");
+    world.admin(VolumeMove { volume, to: Placement::in_pool("fast") }).expect("the move starts");
     let moving = world.state.clone();
     let epoch = world.guest(branch, 1).epoch;
     for n in 1..=3 {
@@ -966,7 +949,7 @@ fn recovery_follows_a_drive_that_has_moved_since_the_backup() {
     for n in [1, 2, 4] {
         report(&mut world, &truth, n);
     }
-    world.node(Op::Inventory {
+    world.node(Inventory {
         node: NodeId(4),
         drive: drive_of(3),
         from: world.state.first_epoch(),
@@ -985,7 +968,7 @@ fn reconstruction_costs_a_few_visits_per_chunk_even_if_neighbours_differ() {
     const CHUNKS: u16 = 256;
     let mut world = World::with_nodes(4);
     let mut create = world.create_op("v", u64::from(CHUNKS) * 16 * MIB, &[1, 2, 3]);
-    let Op::VolumeCreate { plan, .. } = &mut create else { panic!("another command") };
+    let plan = &mut create.plan;
     // As after a rebuild, each chunk is a run of its own.
     plan.groups.push([1, 2, 4].map(drive_of).to_vec());
     plan.chunks = (0..CHUNKS).map(|chunk| chunk % 2).collect();

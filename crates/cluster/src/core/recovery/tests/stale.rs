@@ -1,13 +1,14 @@
 //! `recovery accept-stale`, which makes a stale replica in-sync after all in-sync replicas are lost.
 
 use crate::core::commands::event::EventKind;
+use crate::stored::{DetachParent, Flatten, NodeRemove, StaleAccept, VolumeCreate};
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::*;
 use crate::{AdminRefusal, AdminResponse, Op};
 use errors::ErrorCode;
 use proto::MemberState::{self, InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
-use proto::{BranchId, ChunkIndex, NodeId, ProcessNumber, Span, VolumeId};
+use proto::{BranchId, ChunkIndex, NodeId, ProcessNumber, SnapshotId, Span, VolumeId};
 use schema::{rpc, v1};
 
 fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {
@@ -15,7 +16,7 @@ fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {
 }
 
 fn accept_op(volume: VolumeId, fingerprint: u64) -> Op {
-    Op::StaleAccept { volume, fingerprint, reason: "fire".into() }
+    StaleAccept { volume, fingerprint, reason: "fire".into() }.into()
 }
 
 fn accept(world: &mut World, volume: VolumeId) {
@@ -44,9 +45,7 @@ fn clone_on(
     name: &str,
     nodes: [u32; 3],
 ) -> (VolumeId, BranchId) {
-    let mut op = clone_op(parent, n, name, 16 * MIB);
-    let Op::CloneCreate { plan, .. } = &mut op else { unreachable!("it is a clone command") };
-    *plan = plan_on(nodes, 1);
+    let op = VolumeCreate { plan: plan_on(nodes, 1), ..clone_op(parent, n, name, 16 * MIB) };
     world.admin(op).expect("the clone is created");
     let (volume, branch) = world.lookup(name);
     let epoch = world.epoch(branch);
@@ -96,10 +95,9 @@ fn most_recent_stale_replica_of_each_lost_chunk_is_accepted() {
     assert_eq!(members(&world, branch, 1), [(2, InSync), (3, Stale)]);
     assert_eq!(members(&world, branch, 2), [(1, InSync), (2, InSync), (3, Stale)], "this chunk is not lost");
     assert_eq!(world.state.garbage_count(drive_of(1)), 2, "the lost replicas are erased if they return");
-    let event = world.state.events().values().last().expect("there are events").kind.clone();
     let name = "v".into();
     let reason = "fire".into();
-    assert_eq!(event, EventKind::StaleAccepted { name, chunks: 2, since_ms, snapshots: 0, reason });
+    world.assert_last_event(EventKind::StaleAccepted { name, chunks: 2, since_ms, snapshots: 0, reason });
     assert!(is_superseded(&world.resume(branch, 4, guest)), "a guest that was away is fenced");
     world.guest(branch, 4);
 }
@@ -111,11 +109,11 @@ fn two_copy_volume_continues_on_its_stale_copy_and_the_dead_node_can_be_removed(
     let guest = world.guest(branch, 1).epoch;
     (0..2).for_each(|chunk| drop(world.set_member(branch, chunk, 2, Stale)));
     world.down(1);
-    assert_eq!(world.refusal_code(Op::NodeRemove { node: NodeId(1) }), ErrorCode::HOLDS_REPLICAS);
+    assert_eq!(world.refusal_code(NodeRemove { node: NodeId(1) }), ErrorCode::HOLDS_REPLICAS);
     accept(&mut world, volume);
     assert_eq!(members(&world, branch, 1), [(2, InSync)]);
     assert!(is_superseded(&world.resume(branch, 1, guest.0)));
-    assert_eq!(world.admin(Op::NodeRemove { node: NodeId(1) }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(NodeRemove { node: NodeId(1) }), Ok(AdminResponse::Done));
 }
 
 #[test]
@@ -164,7 +162,8 @@ fn later_snapshots_and_their_clones_are_marked_and_fenced() {
     accept(&mut world, volume);
     assert_eq!(world.snapshot_names(volume), ["before", "after.incomplete"]);
     assert_eq!(world.snapshot_names(clone), ["own.incomplete"]);
-    let kept_id: Vec<bool> = world.state.snapshots_of(volume).map(|(_, snapshot)| snapshot.id == 7).collect();
+    let kept_id: Vec<bool> =
+        world.state.snapshots_of(volume).map(|(_, snapshot)| snapshot.id == SnapshotId(7)).collect();
     assert_eq!(kept_id, [true, false]);
     let list = world.state.retention_list(branch, drive_of(3)).expect("the branch exists");
     assert!(list.incomplete.is_empty() && world.pending_lists().contains(&(drive_of(3), branch)));
@@ -179,11 +178,9 @@ fn replica_that_missed_a_flatten_lacks_data_in_all_snapshots() {
     let (volume, branch) = clone_on(&mut world, parent_branch, 1, "c", [3, 5, 6]);
     world.snapshot(volume, "early").expect("sealed");
     drop_replicas(&mut world, branch, &[(0, 3)]);
-    let Ok(AdminResponse::JobStarted { job }) = world.admin(Op::Flatten { volume, branch }) else {
-        panic!("refused")
-    };
+    let job = world.start_job(Flatten { volume, branch });
     let epoch = world.attached(branch, 4, SessionKind::Guest).epoch;
-    world.node(Op::DetachParent { branch, epoch, job });
+    world.node(DetachParent { branch, epoch, job });
     (5..=6).for_each(|node| world.down(node));
     let shown = plan(&world, volume);
     assert!(shown.ranges[0].missed_flatten);

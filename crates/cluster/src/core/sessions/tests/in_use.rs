@@ -1,22 +1,21 @@
 //! The guards against destructive requests.
 
-use crate::features::backups;
-use crate::features::projects::{self, Owner};
-use crate::testing::MIB;
+use crate::features::{backups, projects};
 use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{
     clone_request, copies_request, delete_request, delete_snapshot_request, grow_request, hold_request,
-    record_request, rename_request, rename_snapshot_request, restore_request, rollback_request,
-    shrink_request, snapshot_request,
+    rename_request, rename_snapshot_request, restore_request, rollback_request, shrink_request,
+    snapshot_request,
 };
+use crate::testing::{MIB, task_op};
 use crate::{MetaState, Request};
 use errors::ErrorCode;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaRequest};
 use proto::{BranchId, NodeId, ProcessNumber, Span, VolumeId};
-use schema::backups::{Task, TaskId, Work};
 use schema::roles::Role;
-use schema::tiers::TierWork;
+use schema::rows::task_work::Work;
+use schema::rows::{Owner, RecallWork};
 
 /// Returns a cluster with the snapshot `v@s`.
 fn with_snapshot() -> (Fleet, VolumeId, BranchId) {
@@ -143,10 +142,8 @@ fn a_cold_volume_grows_only_while_no_job_works_on_it() {
     let grow = grow_request("v", MIB);
     fleet.code(grow.clone()).unwrap();
 
-    let recall =
-        Work::Tier(TierWork::Recall { volume: "v".into(), tier: None, abandon: false, skip_damaged: false });
-    let task = Task::new(TaskId(100), recall, fleet.wall_ms());
-    fleet.code(record_request(&task.id.record_name(), &task)).unwrap();
+    let recall = Work::Recall(RecallWork { volume: "v".into(), ..Default::default() });
+    fleet.submit(task_op(&fleet.state, recall)).unwrap();
     for request in [grow, delete_request("v", false, false)] {
         assert_eq!(fleet.code(request), Err(ErrorCode::VOLUME_HELD));
     }

@@ -3,10 +3,12 @@
 //!
 //! See `docs/internals/consistency.md#live-migration`.
 
+use crate::stored::{HandOver, Migrate, VolumeDelete, VolumeRename};
 use crate::testing::{MIB, World, is_attached};
-use crate::{AdminRefusal, AdminResponse, Op};
+use crate::{AdminRefusal, AdminResponse};
 use proto::control::{MetaRefusal, MetaResponse, RemoteSession, SessionKind};
 use proto::{BranchId, Epoch, NodeId, VolumeId};
+use schema::v1;
 
 const GUEST: SessionKind = SessionKind::Guest;
 
@@ -18,10 +20,14 @@ fn attached_on_1() -> (World, VolumeId, BranchId) {
 }
 /// Permits a migration to node `to`, or revokes the permit if `to` is `None`.
 fn permit(world: &mut World, volume: VolumeId, to: Option<u32>) -> Result<AdminResponse, AdminRefusal> {
-    world.admin(Op::Migrate { volume, to: to.map(NodeId), force: None })
+    world.admin(Migrate { volume, to: to.map(NodeId), force: None })
+}
+/// Returns the result of `Migrate`, which says whether a permit has been issued.
+fn permit_issued(reached: bool) -> Result<AdminResponse, AdminRefusal> {
+    Ok(AdminResponse::of(&v1::ConditionResponse { reached }))
 }
 fn hand_over(world: &mut World, branch: BranchId, epoch: u32, to: u32) -> MetaResponse {
-    world.node(Op::HandOver { branch, epoch: Epoch(epoch), to: NodeId(to) })
+    world.node(HandOver { branch, epoch: Epoch(epoch), to: NodeId(to) })
 }
 fn is_held(response: &MetaResponse) -> bool {
     matches!(response, MetaResponse::Refused(MetaRefusal::AttachedElsewhere { .. }))
@@ -30,7 +36,7 @@ fn is_held(response: &MetaResponse) -> bool {
 #[test]
 fn a_permit_admits_one_node_once_and_leaves_the_holder_attached() {
     let (mut world, volume, branch) = attached_on_1();
-    assert_eq!(permit(&mut world, volume, Some(2)), Ok(AdminResponse::ConditionMet(true)));
+    assert_eq!(permit(&mut world, volume, Some(2)), permit_issued(true));
     assert!(is_held(&world.attach(branch, 3, GUEST)), "the permit names another node");
     let geometry = world.state.branches()[&branch].geometry;
     let elsewhere = RemoteSession {
@@ -51,7 +57,7 @@ fn a_permit_admits_one_node_once_and_leaves_the_holder_attached() {
 fn a_permit_ends_when_revoked_expired_or_the_session_changes() {
     let (mut world, volume, branch) = attached_on_1();
     permit(&mut world, volume, Some(2)).expect("in use elsewhere");
-    assert_eq!(permit(&mut world, volume, None), Ok(AdminResponse::ConditionMet(false)));
+    assert_eq!(permit(&mut world, volume, None), permit_issued(false));
     assert_eq!(permit(&mut world, volume, None), Err(AdminRefusal::NoMigration { name: "v".into() }));
     assert!(is_held(&world.attach(branch, 2, GUEST)));
     permit(&mut world, volume, Some(2)).expect("in use elsewhere");
@@ -65,10 +71,10 @@ fn a_permit_ends_when_revoked_expired_or_the_session_changes() {
 #[test]
 fn no_permit_is_needed_for_the_holder_or_a_detached_volume() {
     let (mut world, volume, branch) = attached_on_1();
-    assert_eq!(permit(&mut world, volume, Some(1)), Ok(AdminResponse::ConditionMet(false)));
+    assert_eq!(permit(&mut world, volume, Some(1)), permit_issued(false));
     assert!(matches!(permit(&mut world, volume, Some(9)), Err(AdminRefusal::NotFound { .. })));
     world.detach(branch, Epoch(2));
-    assert_eq!(permit(&mut world, volume, Some(2)), Ok(AdminResponse::ConditionMet(false)));
+    assert_eq!(permit(&mut world, volume, Some(2)), permit_issued(false));
     assert_eq!(world.guest(branch, 2).epoch, Epoch(3), "a plain attach succeeds");
 }
 
@@ -136,16 +142,16 @@ fn a_handover_does_not_revive_a_superseded_guest() {
 fn a_forced_migration_displaces_the_holder_once() {
     let (mut world, volume, branch) = attached_on_1();
     let force = |world: &mut World, to: u32| {
-        world.admin(Op::Migrate { volume, to: Some(NodeId(to)), force: Some("n1 hangs".into()) })
+        world.admin(Migrate { volume, to: Some(NodeId(to)), force: Some("n1 hangs".into()) })
     };
-    assert_eq!(force(&mut world, 2), Ok(AdminResponse::ConditionMet(true)));
+    assert_eq!(force(&mut world, 2), permit_issued(true));
     assert!(is_held(&world.attach(branch, 3, GUEST)));
     assert_eq!(world.guest(branch, 2).epoch, Epoch(3));
     let superseded = MetaRefusal::Superseded { epoch: Epoch(3), node: NodeId(2) };
     assert_eq!(world.resume(branch, 1, 2), MetaResponse::Refused(superseded));
     assert!(is_held(&world.attach(branch, 1, GUEST)));
     // Forcing a migration to the holder's own node fences all other nodes, and the holder resumes.
-    assert_eq!(force(&mut world, 2), Ok(AdminResponse::ConditionMet(false)));
+    assert_eq!(force(&mut world, 2), permit_issued(false));
     assert_eq!(world.epoch(branch), Epoch(4));
     assert!(is_attached(&world.resume(branch, 2, 3)));
 }
@@ -158,9 +164,9 @@ fn during_a_handover_the_volume_is_reserved_for_the_target() {
     world.stopped_ms = 1_000_000;
     assert_eq!(hand_over(&mut world, branch, 2, 2), MetaResponse::Ok);
     assert!(is_held(&world.attach(branch, 3, GUEST)), "the volume is reserved for node 2");
-    let delete = Op::VolumeDelete { volume, force: None, with_snapshots: false };
+    let delete = VolumeDelete { volume, force: None, with_snapshots: false };
     assert!(matches!(world.admin(delete), Err(AdminRefusal::Attached { node: NodeId(2), .. })));
-    let rename = Op::VolumeRename { volume, from: "v".into(), to: "w".into() };
+    let rename = VolumeRename { volume, from: "v".into(), to: "w".into() };
     assert!(matches!(world.admin(rename), Err(AdminRefusal::InUse { node: NodeId(2), .. })));
     assert!(is_attached(&world.resume(branch, 2, 2)));
     // The reservation expires if the target never attaches.

@@ -4,8 +4,7 @@
 //! Each test applies commands to a [`World`] and checks the exact response, also for duplicate and delayed
 //! commands.
 
-use crate::Op;
-use crate::core::commands::command::PlaceItem;
+use crate::stored::{Assign, Detach, Place, PlaceItem, Propose, Release, ReplicasDeleted, UnflushedLost};
 use crate::testing::*;
 use proto::MemberState::{InSync, Leaving, Stale};
 use proto::bugs::{Bug, Switches};
@@ -64,7 +63,7 @@ fn a_guest_resumes_only_if_no_other_guest_attached_in_between() {
     };
     assert_eq!(world.attached(branch, 1, guest).epoch, Epoch(2));
     assert!(is_attached(&world.resume(branch, 1, 2)), "no other session came in between");
-    world.internal(Op::Release { branch, epoch: Epoch(3) });
+    world.internal(Release { branch, epoch: Epoch(3) });
     assert_eq!(world.maintenance(branch, 3).epoch, Epoch(5));
     assert!(is_attached(&world.resume(branch, 1, 3)), "a maintenance session does not change the data");
     detach_cleanly(&mut world, 6);
@@ -84,9 +83,9 @@ fn a_guest_resumes_only_if_no_other_guest_attached_in_between() {
 fn a_released_guest_cannot_resume_after_unflushed_writes_were_lost() {
     let (mut world, _, branch) = World::with_volume(4, MIB);
     assert_eq!(world.guest(branch, 4).epoch, Epoch(2));
-    world.internal(Op::Release { branch, epoch: Epoch(2) });
+    world.internal(Release { branch, epoch: Epoch(2) });
     assert_eq!(world.maintenance(branch, 1).epoch, Epoch(4));
-    let lost = |epoch| Op::UnflushedLost { branch, epoch: Epoch(epoch) };
+    let lost = |epoch| UnflushedLost { branch, epoch: Epoch(epoch) };
     assert_eq!(world.node(lost(3)), old_epoch(Epoch(4)));
     assert_eq!([world.node(lost(4)), world.node(lost(4))], [MetaResponse::Ok, MetaResponse::Ok]);
     let superseded_by_loss = MetaRefusal::Superseded { epoch: Epoch(4), node: NodeId(0) };
@@ -103,11 +102,11 @@ fn a_guest_displaces_a_maintenance_session_and_not_the_reverse() {
     let g = world.guest(branch, 3);
     assert_eq!((m.epoch, g.epoch, g.clean), (Epoch(2), Epoch(3), false));
     assert_eq!(world.state.branches()[&branch].assigned, None);
-    assert!(world.internal(Op::Assign { branch, epoch: Epoch(3), node: Some(NodeId(2)) }));
+    assert!(world.internal(Assign { branch, epoch: Epoch(3), node: Some(NodeId(2)) }));
     let held = world.attach(branch, 2, SessionKind::Maintenance);
     assert!(matches!(held, MetaResponse::Refused(MetaRefusal::AttachedElsewhere { live: true, .. })));
     assert!(
-        !world.internal(Op::Assign { branch, epoch: Epoch(2), node: None }),
+        !world.internal(Assign { branch, epoch: Epoch(2), node: None }),
         "the planner saw an older epoch"
     );
 }
@@ -125,13 +124,13 @@ fn attach_is_refused_for_an_unknown_branch_or_node() {
 fn a_detach_ends_its_own_session_only() {
     let (mut world, _, branch) = World::with_volume(3, MIB);
     let attachment = world.guest(branch, 1);
-    let detach = |epoch, clean| Op::Detach { branch, epoch, clean };
+    let detach = |epoch, clean| Detach { branch, epoch, clean };
     let old = old_epoch(attachment.epoch);
     assert_eq!(world.node(detach(Epoch(1), true)), old);
     assert_eq!(world.node(detach(attachment.epoch, false)), MetaResponse::Ok);
     assert_eq!(world.node(detach(attachment.epoch, true)), MetaResponse::Ok, "duplicate");
     assert!(!world.guest(branch, 2).clean, "only the first detach counts");
-    let removed = Op::Detach { branch: BranchId(9), epoch: Epoch(1), clean: true };
+    let removed = Detach { branch: BranchId(9), epoch: Epoch(1), clean: true };
     assert_eq!(world.node(removed), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
 }
 
@@ -139,9 +138,9 @@ fn a_detach_ends_its_own_session_only() {
 fn a_release_raises_the_epoch() {
     let (mut world, _, branch) = World::with_volume(3, MIB);
     let epoch = world.guest(branch, 1).epoch;
-    assert!(!world.internal(Op::Release { branch, epoch: Epoch(1) }));
-    assert!(world.internal(Op::Release { branch, epoch }));
-    assert!(!world.internal(Op::Release { branch, epoch }));
+    assert!(!world.internal(Release { branch, epoch: Epoch(1) }));
+    assert!(world.internal(Release { branch, epoch }));
+    assert!(!world.internal(Release { branch, epoch }));
     let config = world.config(branch, 0);
     let change = to(&config, 0, ChangeCause::Disconnected, drive_of(2), Stale);
     assert_eq!(
@@ -159,7 +158,7 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
     let attachment = world.guest(branch, 1);
     let config = world.config(branch, 0);
     let drop3 = to(&config, 0, ChangeCause::Disconnected, drive_of(3), Stale);
-    let op = |epoch, changes| Op::Propose { branch, epoch, changes };
+    let op = |epoch, changes| Propose { branch, epoch, changes };
     let settings = attachment.settings;
     let present = |epoch, chunks| {
         let down = vec![];
@@ -305,7 +304,7 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
         replaces,
     };
     let config = world.config(branch, 0);
-    let place = |world: &mut World, epoch, i| world.internal(Op::Place { branch, epoch, items: vec![i] });
+    let place = |world: &mut World, epoch, i| world.internal(Place { branch, epoch, items: vec![i] });
     assert!(!place(&mut world, Epoch(1), item(&config, 4, None)), "without a session nothing changes");
     let attachment = world.guest(branch, 1);
     assert!(!place(&mut world, Epoch(1), item(&config, 4, None)), "an old epoch");
@@ -327,8 +326,8 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
     let garbage = world.state.garbage(drive_of(3), 10);
     assert_eq!(garbage, vec![replica(branch, 0, removed.incarnation.0)]);
     assert!(!world.prune(branch, 0, 1), "a required replica is not pruned");
-    assert!(world.internal(Op::ReplicasDeleted { drive: drive_of(3), replicas: garbage.clone() }));
-    assert!(!world.internal(Op::ReplicasDeleted { drive: drive_of(3), replicas: garbage }), "duplicate");
+    assert!(world.internal(ReplicasDeleted { drive: drive_of(3), replicas: garbage.clone() }));
+    assert!(!world.internal(ReplicasDeleted { drive: drive_of(3), replicas: garbage }), "duplicate");
     assert!(world.state.garbage(drive_of(3), 10).is_empty());
 }
 

@@ -1,23 +1,34 @@
 //! Join tokens, revocation across a restore, the callers of events, and the clock that renewals rely on.
 
-use crate::features::access::{self, AccessOp, Applicant, Enrolled, User};
+use crate::features::access;
+use crate::stored::applicant::Daemon;
+use crate::stored::enrollment::Enrolled;
+use crate::stored::{
+    Applicant, Balance, Enroll, Enrollment, JoinTokenCreate, JoinTokensCancel, NodeApplicant, NodeDrain,
+    NodeRemove, NodeRevoke, Requester, Tick, User, UserCreate, UserDelete,
+};
 use crate::testing::World;
 use crate::{AdminRefusal, AdminResponse, Command, Op};
-use proto::{LogIndex, NodeId, ProcessNumber};
+use proto::{LogIndex, NodeId, ProcessNumber, PublicKeyId};
 use schema::roles::{Rights, Role};
 
 const HOUR_MS: u64 = 3_600_000;
 
 fn create_token(world: &mut World, token: u8) {
-    let op = AccessOp::TokenCreate { hash: [token; 32], ttl_ms: HOUR_MS, node_only: true };
-    world.admin(Op::Access(op)).expect("the token is created");
+    let op = JoinTokenCreate { hash: vec![token; 32], ttl_ms: HOUR_MS, node_only: true };
+    world.admin(op).expect("the token is created");
 }
 
 fn enroll(token: u8, key: u128, id: Option<NodeId>) -> Op {
     let name = format!("host-{key}");
     let address = "10.0.0.9:1".into();
-    let applicant = Applicant::Node { id, name, zone: String::new(), address, process: ProcessNumber(1) };
-    Op::Access(AccessOp::Enroll { token: [token; 32], key, applicant })
+    let node = NodeApplicant { id, name, zone: String::new(), address, process: ProcessNumber(1) };
+    let applicant = Applicant { daemon: Some(Daemon::Node(node)) };
+    Enroll { token: vec![token; 32], key: PublicKeyId(key), applicant }.into()
+}
+
+fn enrolled(key: u128, node: NodeId) -> AdminResponse {
+    AdminResponse::of(&Enrollment { key: PublicKeyId(key), enrolled: Some(Enrolled::Node(node)) })
 }
 
 #[test]
@@ -34,30 +45,30 @@ fn a_token_expires_by_either_clock() {
     world.stopped_ms = 0;
     assert_eq!(world.admin(enroll(2, 7, None)), Err(AdminRefusal::BadToken));
     create_token(&mut world, 3);
-    assert_eq!(world.admin(enroll(3, 7, None)), Ok(AdminResponse::Enrolled(Enrolled::Node(NodeId(2)))));
+    assert_eq!(world.admin(enroll(3, 7, None)), Ok(enrolled(7, NodeId(2))));
     assert_eq!(world.admin(enroll(3, 8, None)), Err(AdminRefusal::BadToken));
 }
 
 #[test]
 fn unused_tokens_are_cancelled_when_someone_loses_the_right_to_create_them() {
-    let create = |name: &str, role, replace| AccessOp::UserCreate {
+    let create = |name: &str, role, replace| UserCreate {
         name: name.into(),
-        user: User { role, key: 1, issuer: 0, expires_ms: 0 },
+        user: User { role, key: PublicKeyId(1), issuer: PublicKeyId(0), expires_ms: 0 },
         replace,
     };
     for (op, cancels) in [
-        (AccessOp::TokensCancel, true),
-        (AccessOp::UserDelete { name: "ann".into() }, true),
-        (create("ann", Rights::cluster(Role::Nbd), true), true),
-        (AccessOp::NodeRevoke { name: "node-1".into() }, true),
-        (AccessOp::UserDelete { name: "vm".into() }, false),
-        (create("bob", Rights::cluster(Role::Admin), false), false),
+        (Op::from(JoinTokensCancel {}), true),
+        (UserDelete { name: "ann".into() }.into(), true),
+        (create("ann", Rights::cluster(Role::Nbd), true).into(), true),
+        (NodeRevoke { name: "node-1".into() }.into(), true),
+        (UserDelete { name: "vm".into() }.into(), false),
+        (create("bob", Rights::cluster(Role::Admin), false).into(), false),
     ] {
         let mut world = World::with_nodes(1);
-        world.admin(Op::Access(create("ann", Rights::cluster(Role::Admin), false))).unwrap();
-        world.admin(Op::Access(create("vm", Rights::cluster(Role::Nbd), false))).unwrap();
+        world.admin(create("ann", Rights::cluster(Role::Admin), false)).unwrap();
+        world.admin(create("vm", Rights::cluster(Role::Nbd), false)).unwrap();
         create_token(&mut world, 1);
-        world.admin(Op::Access(op.clone())).unwrap();
+        world.admin(op.clone()).unwrap();
         assert_eq!(
             world.admin(enroll(1, 7, None)).err(),
             cancels.then_some(AdminRefusal::BadToken),
@@ -69,13 +80,11 @@ fn unused_tokens_are_cancelled_when_someone_loses_the_right_to_create_them() {
 #[test]
 fn a_node_that_is_removed_after_a_restore_cannot_rejoin() {
     let mut world = World::with_nodes(1);
-    world.state = world.state.restored(world.at_ms);
-    world.rows = world.state.rows().map(|row| ((row.table, row.key), row.value)).collect();
-    world.index = world.state.header().applied.0;
+    world.install(world.state.clone().restored(world.at_ms));
     let node = NodeId(2);
     create_token(&mut world, 1);
-    assert_eq!(world.admin(enroll(1, 7, Some(node))), Ok(AdminResponse::Enrolled(Enrolled::Node(node))));
-    world.admin(Op::NodeRemove { node }).unwrap();
+    assert_eq!(world.admin(enroll(1, 7, Some(node))), Ok(enrolled(7, node)));
+    world.admin(NodeRemove { node }).unwrap();
     assert!(!access::may_rejoin(&world.state, node) && access::may_rejoin(&world.state, NodeId(3)));
     assert_eq!(world.admin(enroll(1, 7, Some(node))), Err(AdminRefusal::BadToken));
 }
@@ -83,18 +92,16 @@ fn a_node_that_is_removed_after_a_restore_cannot_rejoin() {
 #[test]
 fn every_change_is_logged_with_its_caller() {
     let World { mut state, index, at_ms, .. } = World::with_nodes(1);
-    let changes = [
-        (Op::NodeDrain { node: NodeId(1), drain: true }, "Draining node node-1"),
-        (Op::Balance, "Requested a balance job"),
+    let changes: [(Op, &str); 2] = [
+        (NodeDrain { node: NodeId(1), drain: true }.into(), "Draining node node-1"),
+        (Balance {}.into(), "Requested a balance job"),
     ];
     for (index, (op, text)) in (index + 1..).zip(changes) {
-        let caller = Some(format!("user/{index}"));
-        state.apply(
-            LogIndex(index),
-            &Command { at_ms, uptime_ms: at_ms, request: None, caller: caller.clone(), op },
-        );
-        let event = state.events().values().find(|event| event.caller == caller).unwrap();
-        assert_eq!(event.kind.to_string(), text);
+        let name = format!("user/{index}");
+        let caller = Some(Requester { name: Some(name.clone()), ..Default::default() });
+        state.apply(LogIndex(index), &Command { at_ms, uptime_ms: at_ms, request: None, caller, op });
+        let event = state.events().values().find(|event| event.caller == name).unwrap();
+        assert_eq!(event.text, text);
     }
 }
 
@@ -106,9 +113,9 @@ fn the_clock_is_not_steady_until_an_hour_after_a_jump() {
     assert!(!world.state.is_clock_steady(world.at_ms + jump_ms), "no command has recorded the jump yet");
     world.at_ms += jump_ms;
     world.stopped_ms = jump_ms;
-    world.internal(Op::Tick);
+    world.internal(Tick {});
     assert!(!world.state.is_clock_steady(world.at_ms));
     world.at_ms += HOUR_MS;
-    world.internal(Op::Tick);
+    world.internal(Tick {});
     assert!(world.state.is_clock_steady(world.at_ms));
 }

@@ -1,17 +1,20 @@
 //! The leader's decisions about backups and lifecycle rules.
 
-use crate::core::commands::command::{Command, Op};
-use crate::features::backups::records::Commit;
+use crate::features::backups::backup_state;
 use crate::testing::fleet::Fleet;
-use crate::testing::message_of;
 use crate::testing::requests::{
-    backup_request, balance_request, cancel_request, parse_pairs, policy_request, record_request,
+    backup_request, balance_request, cancel_request, parse_pairs, policy_request, row_request,
 };
-use crate::{AdminRefusal, MetaState, Proposal, Request, Token};
+use crate::testing::{message_of, task_op};
+use crate::{AdminRefusal, MetaState, Request, Token};
 use errors::ErrorCode;
 use proto::{JobId, Span};
 use schedule::calendar::DAY;
-use schema::backups::{DaemonStatus, Policy, Record, RepositoryConfig, Task, TaskId, Work};
+use schema::backups::volume_record_name;
+use schema::rows::task_work::Work;
+use schema::rows::{
+    BackupPolicy, CatalogEntry, DaemonStatus, PolicyStatus, RepositoryConfig, ScanWork, VolumeStatus,
+};
 use schema::{rpc, v1};
 
 /// Returns a cluster with the volume `v`, the repository `r` and a daemon that claims nothing.
@@ -19,10 +22,10 @@ fn fleet() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.ready("v", 1);
     for request in [
-        record_request("r", &RepositoryConfig::default()),
-        record_request(&fleet.state.node_name(proto::NodeId(1)), &DaemonStatus::default()),
+        row_request("r", &RepositoryConfig::default()),
+        row_request(&fleet.state.node_name(proto::NodeId(1)), &DaemonStatus::default()),
     ] {
-        fleet.admin(request).expect("the record is valid");
+        fleet.admin(request).expect("the row is valid");
     }
     fleet
 }
@@ -55,7 +58,7 @@ fn named(name: &str) -> v1::NameRequest {
 }
 
 fn pending(fleet: &Fleet) -> Vec<String> {
-    fleet.state.backups().pending_tasks().map(|task| task.work.target()).collect()
+    backup_state(&fleet.state).pending_tasks().map(|task| task.work.target()).collect()
 }
 
 #[test]
@@ -63,9 +66,9 @@ fn all_jobs_have_distinct_ids() {
     let mut fleet = fleet();
     assert_eq!(change(&mut fleet, 1, backup_request("v")), Ok(vec![1]));
     assert_eq!(change(&mut fleet, 2, backup_request("v")), Ok(vec![2]));
+    let late = task_op(&fleet.state, Work::Scan(ScanWork { repository: "r".into() }));
     assert_eq!(message_of(rpc::Balance, fleet.admin(balance_request())).id, 3);
-    let late = Task::new(TaskId(3), Work::Scan { repository: "r".into() }, 0);
-    assert_eq!(fleet.code(record_request(&late.id.record_name(), &late)), Err(ErrorCode::RECORD_CHANGED));
+    assert_eq!(fleet.submit(late).unwrap_err().code(), ErrorCode::RECORD_CHANGED);
     assert_eq!(change(&mut fleet, 3, backup_request("v")), Ok(vec![4]));
 
     fleet.change_leader();
@@ -98,17 +101,46 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
     let mut fleet = fleet();
     change(&mut fleet, 1, policy("yearly")).unwrap();
     let volumes = (0..1700).map(|number| format!("v{number}")).collect();
-    let run = schema::backups::PolicyStatus { volumes, unsubmitted: 1700, ..Default::default() };
-    fleet.admin(record_request("p", &run)).unwrap();
+    let run = PolicyStatus { volumes, unsubmitted: 1700, ..Default::default() };
+    fleet.admin(row_request("p", &run)).unwrap();
     fleet.until("the first tasks", 10, |fleet| !pending(fleet).is_empty());
     fleet.change_leader();
     fleet.run(Span::secs(10));
     assert_eq!(pending(&fleet).len(), 1701);
 }
 
+#[test]
+fn a_drill_that_is_dated_in_the_future_suppresses_no_later_one() {
+    let mut fleet = fleet();
+    let spec = v1::BackupPolicySpec {
+        name: "p".into(),
+        volumes: vec!["v".into()],
+        schedule: "yearly".into(),
+        drill_schedule: Some("* * * * *".into()),
+        ..Default::default()
+    };
+    let request = v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() };
+    change(&mut fleet, 1, Request::new(rpc::SetBackupPolicy, request)).unwrap();
+    let last = Some(CatalogEntry::default());
+    let status = VolumeStatus { repository: "r".into(), volume: "v".into(), last, ..Default::default() };
+    fleet.admin(row_request(&volume_record_name("r", "v"), &status)).unwrap();
+    let run = PolicyStatus { volumes: vec!["v".into()], ..Default::default() };
+    fleet.admin(row_request("p", &run)).unwrap();
+    let drill = |fleet: &Fleet| {
+        fleet.state.pending_jobs().find(|job| job.kind() == v1::JobKind::Drill).map(|job| job.id)
+    };
+    fleet.until("the first drill", 130, |fleet| drill(fleet).is_some());
+
+    let first = drill(&fleet).unwrap();
+    fleet.state.jobs.get_mut(&first).unwrap().created_ms += 365 * DAY;
+    fleet.admin(cancel_request(first)).unwrap();
+    fleet.until("the next drill", 130, |fleet| drill(fleet).is_some_and(|job| job != first));
+}
+
 /// Returns the volumes of each pending backup.
 fn pending_groups(fleet: &Fleet) -> Vec<String> {
-    let groups = fleet.state.backups().pending_tasks().map(|task| task.work.volumes().join(" "));
+    let backups = backup_state(&fleet.state);
+    let groups = backups.pending_tasks().map(|task| task.work.volumes().join(" "));
     groups.filter(|group| !group.is_empty()).collect()
 }
 
@@ -142,8 +174,8 @@ fn a_run_that_exceeds_one_command_divides_no_guest() {
         fleet.ready(disk, 1);
         volumes[position] = disk.into();
     }
-    let run = schema::backups::PolicyStatus { volumes, unsubmitted: 700, ..Default::default() };
-    fleet.admin(record_request("p", &run)).unwrap();
+    let run = PolicyStatus { volumes, unsubmitted: 700, ..Default::default() };
+    fleet.admin(row_request("p", &run)).unwrap();
     fleet.run(Span::secs(10));
     let groups = pending_groups(&fleet);
     assert_eq!(groups.len(), 699);
@@ -176,32 +208,6 @@ fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
     assert!(plan.steps[0].age_ms < 3_600_000, "the jump is no part of the age");
     assert!(plan.steps[0].obstacle().contains("jumped") && pending(&fleet).is_empty(), "{plan:?}");
     fleet.until("the run", 4000, |fleet| pending(fleet) == ["rules"]);
-}
-
-#[test]
-fn an_unreadable_record_pauses_everything_until_it_is_discarded() {
-    let mut fleet = fleet();
-    let key = Policy::key("broken");
-    change(&mut fleet, 1, policy("* * * * *")).unwrap();
-    // The leader would refuse to propose this value.
-    let op = Op::Records(Commit { writes: [(key.clone(), Some("[]".into()))].into(), ..Commit::default() });
-    let command = Command {
-        at_ms: fleet.wall_ms(),
-        uptime_ms: fleet.state.uptime_ms(),
-        request: None,
-        caller: None,
-        op,
-    };
-    fleet.commit(Proposal(0), &command);
-    fleet.run(Span::secs(70));
-    assert_eq!(change(&mut fleet, 2, backup_request("v")), Err(ErrorCode::INVALID_RECORD));
-    assert!(pending(&fleet).is_empty());
-    assert_eq!(
-        change(&mut fleet, 3, Request::new(rpc::DiscardRecord, named(&Policy::key("p")))),
-        Err(ErrorCode::NOT_FOUND)
-    );
-    change(&mut fleet, 4, Request::new(rpc::DiscardRecord, named(&key))).unwrap();
-    fleet.until("the run", 10, |fleet| pending(fleet).len() == 2);
 }
 
 #[test]
@@ -262,7 +268,7 @@ fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
     assert!(!fleet.health_codes().contains(&code));
     fleet.ready("pvc-2", 1);
     assert!(fleet.health_codes().contains(&code));
-    let policy: Policy = fleet.state.backups().value("p").unwrap();
+    let policy: BackupPolicy = fleet.state.backups().value("p").unwrap();
     let later = v1::VolumeSummary { name: "pvc-2".into(), ..Default::default() };
     assert!(policy.selected_volumes(&[later]).is_empty());
 }
@@ -311,13 +317,30 @@ fn a_retry_during_the_first_attempt_starts_no_second_job() {
 }
 
 #[test]
+fn a_retry_returns_the_jobs_of_its_plan_although_no_new_plan_would_succeed() {
+    let mut fleet = fleet();
+    fleet.ready("w", 1);
+    let message = v1::StartBackupRequest { volumes: vec!["v".into(), "w".into()], ..Default::default() };
+    let request = Request::new(rpc::StartBackup, message);
+    assert_eq!(change(&mut fleet, 1, request.clone()), Ok(vec![1, 2]));
+
+    let stopped = DaemonStatus { stopped: true, ..Default::default() };
+    fleet.admin(row_request("node-1", &stopped)).unwrap();
+    fleet.state = MetaState::load(fleet.state.rows()).unwrap();
+    fleet.restart_metads();
+    assert_eq!(change(&mut fleet, 2, request.clone()), Err(ErrorCode::NO_BACKUP_DAEMON));
+    assert_eq!(change(&mut fleet, 1, request), Ok(vec![1, 2]));
+    assert_eq!(pending(&fleet), ["volume v", "volume w"]);
+}
+
+#[test]
 fn a_change_that_always_conflicts_is_given_up_and_can_be_retried() {
     let mut fleet = fleet();
     fleet.commits_stalled = true;
     let backup = fleet.begin(901, backup_request("v"));
     for id in 1000..1100 {
-        // A daemon rewrites the repository's record just before each plan is applied.
-        fleet.begin(id, record_request("r", &RepositoryConfig::default()));
+        // A daemon rewrites the repository's row just before each plan is applied.
+        fleet.begin(id, row_request("r", &RepositoryConfig::default()));
         fleet.uncommitted.reverse();
         fleet.commit_stalled();
     }

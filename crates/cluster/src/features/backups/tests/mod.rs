@@ -1,4 +1,4 @@
 //! Tests of backups.
 
 mod decisions;
-mod records;
+mod rows;

@@ -1,7 +1,7 @@
 //! `node ok-to-stop`, which reports how stopping a node would affect each volume, and `volume accept-impact`.
 
 use crate::core::membership::tests::maintenance::set_maintenance;
-use crate::testing::DONE;
+use crate::testing::done;
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{accept_loss_request, min_in_sync_request};
 use errors::ErrorCode;
@@ -150,7 +150,7 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     );
     fleet.kill(3);
     fleet.run(Span::secs(3));
-    assert_eq!((accept(&mut fleet), accepted(&fleet)), (DONE, true));
+    assert_eq!((accept(&mut fleet), accepted(&fleet)), (done(), true));
     // The acceptance outlives a session that gives up. The next session recovers with the loss and consumes
     // it.
     fleet.guest(1, branch);
@@ -164,7 +164,7 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     // A session that recovers without a loss consumes the acceptance too, so that it cannot cover a later
     // loss.
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
-    assert_eq!(accept(&mut fleet), DONE);
+    assert_eq!(accept(&mut fleet), done());
     fleet.guest(1, branch);
     fleet.run(Span::secs(2));
     assert!(!accepted(&fleet));

@@ -1,15 +1,16 @@
 //! Which volumes are encrypted, and the life of their keys.
 
-use crate::features::keys::{self, KeyOp};
-use crate::features::projects::Owner;
+use crate::MetaState;
+use crate::features::keys;
+use crate::stored::{KeyErase, KeysImport, KeysRewrap};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     delete_request, purge_request, rename_request, restore_request, rollback_request, snapshot_request,
 };
-use crate::{MetaState, Op};
 use errors::ErrorCode;
 use proto::control::MetaRefusal;
 use proto::keys::{DataKeyId, WrappedKey};
+use schema::rows::Owner;
 
 fn wrapped(id: u64, wrapping_key: &str) -> WrappedKey {
     WrappedKey { id: DataKeyId(id), wrapping_key: wrapping_key.into(), ciphertext: String::new() }
@@ -58,20 +59,20 @@ fn a_key_lasts_as_long_as_anything_needs_it() {
     };
     assert_eq!(Vec::from_iter(keys.values().map(|id| id.0)), [1, 2]);
     assert_eq!(keys::key_views(&fleet.state)[0].needed_by, ["clone", "v"]);
-    assert_eq!(fleet.submit(Op::Keys(KeyOp::Erase(DataKeyId(1)))).unwrap_err().code(), ErrorCode::KEY_IN_USE);
+    assert_eq!(fleet.submit(KeyErase { key: DataKeyId(1) }).unwrap_err().code(), ErrorCode::KEY_IN_USE);
 
     fleet.code(delete_request("clone", false, false)).unwrap();
     assert_eq!(stored(&fleet), [1, 2], "a volume in the trash can be restored");
     fleet.code(purge_request("clone")).unwrap();
     assert_eq!(fleet.event_messages("KeyDestroyed"), ["Destroyed key 0000000000000002 of volume clone"]);
-    fleet.submit(Op::Keys(KeyOp::Rewrap(vec![wrapped(1, "new"), wrapped(2, "new")]))).unwrap();
+    fleet.submit(KeysRewrap { keys: vec![wrapped(1, "new"), wrapped(2, "new")] }).unwrap();
     assert_eq!(Vec::from_iter(keys::wrapped_keys(&fleet.state).values()), [&wrapped(1, "new")]);
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 
     fleet.code(delete_request("v", true, false)).unwrap();
-    fleet.submit(Op::Keys(KeyOp::Import(vec![wrapped(3, "new")]))).unwrap();
+    fleet.submit(KeysImport { keys: vec![wrapped(3, "new")] }).unwrap();
     assert_eq!(stored(&fleet), [3]);
-    fleet.submit(Op::Keys(KeyOp::Erase(DataKeyId(3)))).unwrap();
+    fleet.submit(KeyErase { key: DataKeyId(3) }).unwrap();
     assert!(stored(&fleet).is_empty());
 }
 

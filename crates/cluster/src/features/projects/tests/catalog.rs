@@ -1,7 +1,6 @@
 //! Projects, classes, labels, quotas and expiry.
 
 use crate::Request;
-use crate::features::projects::Owner;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     clone_message, config_with, configure_request, delete_request, media_request, parse_pairs,
@@ -10,6 +9,7 @@ use crate::testing::requests::{
 use errors::ErrorCode;
 use proto::Span;
 use proto::qos::Limits;
+use schema::rows::Owner;
 use schema::{rpc, v1};
 
 const MIB: u64 = 1 << 20;

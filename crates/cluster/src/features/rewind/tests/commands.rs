@@ -1,8 +1,11 @@
 //! The commands of the rewind history, when they are late or meet other changes.
 
 use crate::Op;
-use crate::core::commands::command::{IdlePoint, RewindItem};
 use crate::features::rewind;
+use crate::stored::{
+    HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, IdlePoint, Rewind, RewindItem, Sealed, StaleAccept,
+    ViewId,
+};
 use crate::testing::*;
 use proto::{BranchId, MemberState};
 use schedule::calendar::MINUTE;
@@ -10,8 +13,11 @@ use schedule::calendar::MINUTE;
 /// Advances to the next minute, and returns the command that records it.
 fn next_minute(world: &mut World, branches: &[BranchId]) -> Op {
     world.at_ms = (world.at_ms + 1).next_multiple_of(MINUTE);
-    let heads = branches.iter().map(|branch| (*branch, world.state.branches()[branch].generation)).collect();
-    Op::HistoryRecord { heads, minute_ms: world.at_ms }
+    let heads = branches
+        .iter()
+        .map(|branch| ViewId { branch: *branch, generation: world.state.branches()[branch].generation })
+        .collect();
+    HistoryRecord { heads, minute_ms: world.at_ms }.into()
 }
 
 fn record(world: &mut World, branches: &[BranchId]) {
@@ -29,10 +35,10 @@ fn a_late_state_does_not_pass_for_that_of_its_minute() {
     let epoch = world.guest(branch, 1).epoch;
     record(&mut world, &[branch]);
     world.at_ms += MINUTE / 2;
-    world.node(Op::Sealed { branch, epoch, generation: g(1) });
+    world.node(Sealed { branch, epoch, generation: g(1) });
     assert!(world.retained(branch).is_empty());
     record(&mut world, &[branch]);
-    world.node(Op::Sealed { branch, epoch, generation: g(2) });
+    world.node(Sealed { branch, epoch, generation: g(2) });
     assert_eq!(world.state.history(volume).count(), 1);
     world.compare();
 }
@@ -44,14 +50,14 @@ fn an_extension_has_no_effect_if_it_is_late_or_another_session_has_begun() {
         let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
         let epoch = world.guest(branch, 1).epoch;
         record(&mut world, &[branch]);
-        world.node(Op::Sealed { branch, epoch, generation: g(1) });
+        world.node(Sealed { branch, epoch, generation: g(1) });
         let minute_ms = world.at_ms.next_multiple_of(MINUTE);
         world.at_ms = minute_ms + delay_ms;
         if is_opened {
             world.guest(branch, 1);
         }
-        let extend = |confirmed_in| Op::HistoryExtend {
-            groups: vec![vec![IdlePoint { view: (branch, g(1)), confirmed_in }]],
+        let extend = |confirmed_in| HistoryExtend {
+            groups: vec![IdleGroup { points: vec![IdlePoint { view: (branch, g(1)).into(), confirmed_in }] }],
             minute_ms,
         };
         assert!(!world.internal(extend(None)), "an attached volume needs a confirmation");
@@ -68,11 +74,16 @@ fn no_volume_is_rewound_if_the_last_one_was_opened_meanwhile() {
     record(&mut world, &[first, last]);
     let items = volumes.map(|(volume, branch)| {
         world.snapshot(volume, "safety").unwrap();
-        RewindItem { volume, safety: (branch, g(2)), point: (branch, g(1)), plan: plan_on([1, 2, 3], 1) }
+        RewindItem {
+            volume,
+            safety: (branch, g(2)).into(),
+            point: (branch, g(1)).into(),
+            plan: plan_on([1, 2, 3], 1),
+        }
     });
     let epoch = world.guest(last, 1).epoch;
     world.detach(last, epoch);
-    assert_eq!(world.admin(Op::Rewind { items: items.to_vec() }), err_changed("b"));
+    assert_eq!(world.admin(Rewind { items: items.to_vec() }), err_changed("b"));
     assert!(world.state.is_live(first));
 }
 
@@ -81,7 +92,7 @@ fn a_clone_outlasts_its_point() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     record(&mut world, &[branch]);
     world.admin(clone_op(branch, 1, "c", 16 * MIB)).unwrap();
-    assert!(world.internal(Op::HistoryDrop { points: vec![(branch, g(1))], for_drive: None }));
+    assert!(world.internal(HistoryDrop { points: vec![(branch, g(1)).into()], for_drive: None }));
     assert_eq!(world.retained(branch), [1]);
 }
 
@@ -98,7 +109,7 @@ fn accepting_a_stale_replica_drops_the_points_that_it_lacks() {
     assert_eq!(world.retained(branch), [1, 2]);
     world.down(1);
     let fingerprint = world.state.stale_plan(volume).unwrap().fingerprint;
-    world.admin(Op::StaleAccept { volume, fingerprint, reason: "fire".into() }).unwrap();
+    world.admin(StaleAccept { volume, fingerprint, reason: "fire".into() }).unwrap();
     assert_eq!(world.retained(branch), [1]);
 }
 

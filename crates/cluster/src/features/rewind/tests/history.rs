@@ -1,6 +1,5 @@
 //! The recording and the expiry of the rewind history, and the requests that use it.
 
-use crate::features::projects::Owner;
 use crate::features::rewind::commands::are_one_instant;
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::requests::{
@@ -13,6 +12,7 @@ use proto::control::{MetaRequest, SessionState};
 use proto::text::format_minute;
 use proto::{BranchId, Epoch, Generation, NodeId, Span};
 use schedule::calendar::{DAY, MINUTE};
+use schema::rows::Owner;
 use schema::{rpc, v1};
 
 /// Creates volumes with these properties and with guests on node 1, before the start of minute 1.

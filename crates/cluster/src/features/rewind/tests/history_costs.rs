@@ -2,9 +2,10 @@
 
 use crate::features::rewind;
 use crate::features::rewind::commands::POINTS_PER_COMMAND;
+use crate::stored::{HistoryDrop, HistoryRecord, Sweep, ViewId, VolumeDelete};
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::snapshot_request;
-use crate::{Command, MetaState, Op, Proposal, Table};
+use crate::{MetaState, Op};
 use proto::work::{Unit, Work};
 use proto::{BranchId, Span};
 use schedule::calendar::MINUTE;
@@ -33,10 +34,8 @@ fn record_minute(fleet: &mut Fleet) -> usize {
 /// Seals a point of a detached volume without the leader.
 fn seal(fleet: &mut Fleet, branch: BranchId) {
     let minute_ms = skip_to_next_minute(fleet);
-    let op =
-        Op::HistoryRecord { heads: vec![(branch, fleet.state.branches()[&branch].generation)], minute_ms };
-    let uptime_ms = fleet.state.uptime_ms();
-    fleet.commit(Proposal(0), &Command { at_ms: minute_ms, uptime_ms, request: None, caller: None, op });
+    let head = ViewId { branch, generation: fleet.state.branches()[&branch].generation };
+    fleet.apply(HistoryRecord { heads: vec![head], minute_ms });
 }
 
 /// Returns a detached volume with this many chunks and points, and half as many snapshots.
@@ -107,29 +106,27 @@ fn a_whole_history_is_dropped_in_bounded_steps() {
     fleet.configure("v", "rewind=none").unwrap();
     skip_to_next_minute(&mut fleet);
     fleet.until("dropped", 2, |fleet| fleet.state.points_of(branch).next().is_none());
-    let steps = fleet.log.iter().filter_map(|op| match op {
-        Op::HistoryDrop { points, .. } => Some(points.len()),
-        _ => None,
-    });
+    let steps = fleet.log.iter().filter_map(Op::get::<HistoryDrop>).map(|step| step.points.len());
     assert_eq!(steps.max(), Some(POINTS_PER_COMMAND));
     fleet.state.check();
 }
 
 #[test]
 fn the_rows_of_an_erased_history_are_swept_across_a_restart() {
-    let stored = |fleet: &Fleet| fleet.state.rows().filter(|row| row.table == Table::Snapshots).count();
+    let stored = |fleet: &Fleet| fleet.state.rows().filter(|row| row.table == "core.snapshots").count();
     for points in [2, 360, 1440] {
         let (mut fleet, branch) = aged(1, points);
+        assert_eq!(stored(&fleet), points + points / 2);
         let volume = fleet.state.branches()[&branch].volume;
-        let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
-        let sweep = Op::Sweep { branch, step: 1 };
-        for (op, removed) in [(delete, 256), (sweep.clone(), 256), (sweep, 0)] {
+        let delete = VolumeDelete { volume, force: None, with_snapshots: true };
+        let sweep = Sweep { branch, step: 1 };
+        for (op, removed) in [(Op::from(delete), 256), (sweep.into(), 256), (sweep.into(), 0)] {
             let before = stored(&fleet);
-            let at_ms = fleet.wall_ms();
-            let uptime_ms = fleet.state.uptime_ms();
-            fleet.commit(Proposal(0), &Command { at_ms, uptime_ms, request: None, caller: None, op });
+            fleet.apply(op);
             assert!(fleet.state.snapshots().is_empty());
             assert_eq!(stored(&fleet), before.saturating_sub(removed));
+            let changed = fleet.last_changes.iter().filter(|change| change.table == "core.snapshots").count();
+            assert_eq!(changed, before.min(removed), "the remaining rows are not rewritten");
         }
         let loaded = MetaState::load(fleet.state.rows()).expect("the rows are consistent");
         assert!(loaded == fleet.state);

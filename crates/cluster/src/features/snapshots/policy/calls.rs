@@ -4,10 +4,9 @@ use super::commands::{RETAINED_MAX, SCHEDULES_MAX, check_policy, find_policy, po
 use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
-use crate::core::commands::command::Op;
 use crate::features::snapshots::Leader;
-use crate::features::snapshots::rows::Quota;
 use crate::registry::{Context, Registry, View};
+use crate::stored::{PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, Quota, QuotaSet};
 use schedule::{Retention, Schedule, max_retained};
 use schema::refusal::AdminRefusal;
 use schema::{rpc, v1};
@@ -39,7 +38,7 @@ fn create(
     let schedules = parsed.collect::<Result<Vec<_>>>()?;
     let max_snapshots = retained_before_next(&schedules, &retention, cx.core.wall_ms);
     check_policy(&name, &schedules, &retention, max_snapshots)?;
-    Ok(Reply::Propose(Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots }))
+    Ok(Reply::propose(PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots }))
 }
 
 /// Returns how many snapshots per volume a policy retains in the steady state, excluding the one just taken.
@@ -55,10 +54,10 @@ fn retained_before_next(schedules: &[Schedule], r: &Retention, wall_ms: u64) -> 
 
 fn list(view: &View, call: &Call, request: v1::ListPoliciesRequest) -> Result<v1::Policies> {
     let only = non_empty(request.name).map(|name| find_policy(view.state, &name)).transpose()?;
-    let chosen = policies(view.state).iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
+    let chosen = policies(view.state).into_iter().filter(|(id, _)| only.is_none_or(|only| only == *id));
     let mut response = v1::Policies::default();
     for (id, row) in chosen {
-        let mut policy = view.features.snapshots.runs.policy_view(view, *id, row);
+        let mut policy = view.features.snapshots.runs.policy_view(view, id, row);
         // Every project may use a policy, but sees only its own volumes in it.
         policy.volumes.retain(|volume| call.contains(&volume.name));
         response.policies.push(policy);
@@ -72,7 +71,7 @@ fn delete(
     _: &Call,
     request: v1::DeletePolicyRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::PolicyDelete { policy: find_policy(cx.state, &request.name)? }))
+    Ok(Reply::propose(PolicyDelete { policy: find_policy(cx.state, &request.name)? }))
 }
 
 fn attach(
@@ -83,12 +82,11 @@ fn attach(
 ) -> Result<Reply<v1::Done>> {
     let policy = find_policy(cx.state, &request.name)?;
     let volume = find_volume(cx.state, &request.volume)?;
-    let op = if request.detach {
-        Op::PolicyDetach { policy, volume }
+    if request.detach {
+        Ok(Reply::propose(PolicyDetach { policy, volume }))
     } else {
-        Op::PolicyAttach { policy, volume }
-    };
-    Ok(Reply::Propose(op))
+        Ok(Reply::propose(PolicyAttach { policy, volume }))
+    }
 }
 
 fn set_quota(
@@ -99,5 +97,5 @@ fn set_quota(
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
     let quota = request.snapshots.map(|max| Quota { max, manual_only: request.manual_only });
-    Ok(Reply::Propose(Op::QuotaSet { volume, quota }))
+    Ok(Reply::propose(QuotaSet { volume, quota }))
 }

@@ -1,5 +1,7 @@
 //! Snapshot policies and snapshot quotas. The leader decides when a policy is due (`features/snapshots/policy/`).
 //!
+//! A policy is a schedule whose action is [`TakeSnapshots`]. Its *binding* to a volume is a [`ScheduleRun`].
+//!
 //! Each run names its *slot*, the scheduled time. Only a slot later than the last one is run, so a duplicate
 //! or delayed run has no effect. Expired snapshots are deleted by the command that seals the newer one. A
 //! policy counts and deletes only its own snapshots, and spares those that are protected, in use or have clones.
@@ -12,25 +14,26 @@
 //! reservation. A scheduled run therefore never fails because of a quota. The snapshots of the backup daemons count
 //! against [`SYSTEM_SNAPSHOTS_MAX`] instead.
 
-use crate::core::branches::rows::{PolicyId, PolicyOrigin, Snapshot, SnapshotState};
 use crate::core::branches::seal::commands::SnapshotOwner;
 use crate::core::clock::is_in_future;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::SnapshotItem;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::sessions::in_use::Part;
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
-use crate::features::snapshots::rows::{Policy, PolicyBinding, Quota};
-use crate::features::{backups, projects};
+use crate::features::projects;
 use crate::state::MetaState;
+use crate::stored::{
+    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, RunOrigin,
+    ScheduleRun, Snapshot, SnapshotState, TakeSnapshots,
+};
 use proto::limits::NAME_MAX;
-use proto::{BranchId, Generation, VolumeId};
+use proto::{BranchId, Generation, ScheduleId, VolumeId};
 use schedule::{Moment, Retention, Schedule};
 use schema::event::EventKind;
-use schema::marks;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::rows::ScheduleRow;
+use schema::{Any, marks};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of schedules in one policy.
@@ -44,67 +47,93 @@ const NAME_SUFFIX_LEN: usize = 16;
 /// The maximum number of names listed in a refusal.
 const NAMES_SHOWN_MAX: usize = 10;
 
-impl PolicyBinding {
+impl ScheduleRun {
     /// Returns whether a slot is still to be run when the wall clock shows `wall_ms`.
     pub fn may_run(&self, slot_ms: u64, wall_ms: u64) -> bool {
         slot_ms > self.last_slot_ms || (slot_ms <= wall_ms && is_in_future(self.last_slot_ms, wall_ms))
     }
 }
 
-pub(crate) fn apply_policy_create(
-    state: &mut MetaState,
-    at: u64,
-    name: &str,
-    schedules: &[Schedule],
-    jitter_ms: u64,
-    retention: Retention,
-    max_snapshots: u64,
-) -> Decision {
-    check_policy(name, schedules, &retention, max_snapshots)?;
-    if find_policy(state, name).is_ok() {
-        return Err(AdminRefusal::Exists { noun: ObjectKind::Policy, name: name.to_owned() });
+impl Apply for PolicyCreate {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    state.header.last_policy += 1;
-    let id = PolicyId(state.header.last_policy);
-    let schedules = schedules.to_vec();
-    let row =
-        Policy { name: name.to_owned(), schedules, jitter_ms, retention, max_snapshots, created_ms: at };
-    state.policies.insert(id, row);
-    state.mark_dirty(Key::Policy(id));
-    state.log_event(at, EventKind::PolicyCreated { name: name.to_owned() });
-    Ok(AdminResponse::Done)
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let name = &self.name;
+        check_policy(name, &self.schedules, &self.retention, self.max_snapshots)?;
+        if find_policy(state, name).is_ok() {
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Policy, name: name.clone() });
+        }
+        let row = ScheduleRow {
+            name: name.clone(),
+            times: self.schedules.clone(),
+            jitter_ms: self.jitter_ms,
+            keep: self.retention,
+            action: Any::of(&TakeSnapshots { max_snapshots: self.max_snapshots }),
+            created_ms: at,
+        };
+        state.header.last_schedule += 1;
+        state.schedules.insert(ScheduleId(state.header.last_schedule), row);
+        state.log_event(at, EventKind::PolicyCreated { name: name.clone() });
+        Ok(AdminResponse::Done)
+    }
 }
 
-pub(crate) fn apply_policy_delete(state: &mut MetaState, at: u64, id: PolicyId) -> Decision {
-    let name = state.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
-    let live = policy_volumes(state, id).filter_map(|v| Some(state.volumes.get(&v)?.name.clone()));
-    let volumes: Vec<String> = live.take(NAMES_SHOWN_MAX).collect();
-    if !volumes.is_empty() {
-        return Err(AdminRefusal::PolicyInUse { name, volumes });
+impl Apply for PolicyDelete {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    // Volumes in the trash lose the policy, and will not have it if they are restored.
-    for volume in policy_volumes(state, id).collect::<Vec<_>>() {
-        state.policy_bindings.remove(&(volume, id));
-        state.mark_dirty(Key::PolicyUse(volume, id));
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let id = self.policy;
+        let name = require_policy(state, id)?.name.clone();
+        projects::check_policy_unused(state, &name)?;
+        let live = policy_volumes(state, id).filter_map(|v| Some(state.volumes.get(&v)?.name.clone()));
+        let volumes: Vec<String> = live.take(NAMES_SHOWN_MAX).collect();
+        if !volumes.is_empty() {
+            return Err(AdminRefusal::PolicyInUse { name, volumes });
+        }
+        // Volumes in the trash lose the policy, and will not have it if they are restored.
+        for volume in policy_volumes(state, id).collect::<Vec<_>>() {
+            state.schedule_runs.remove(&(volume, id));
+        }
+        state.schedules.remove(&id);
+        state.log_event(at, EventKind::PolicyDeleted { name });
+        Ok(AdminResponse::Done)
     }
-    state.policies.remove(&id);
-    state.mark_dirty(Key::Policy(id));
-    state.log_event(at, EventKind::PolicyDeleted { name });
-    Ok(AdminResponse::Done)
 }
 
+impl Apply for PolicyAttach {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        projects::check_snapshot_limit(state, self.volume, Some(self.policy))?;
+        apply_policy_attach(state, at, self.policy, self.volume)
+    }
+}
+
+/// Attaches a policy, unless the volume has it already. The caller checks the limit of the volume's project.
 pub(crate) fn apply_policy_attach(
     state: &mut MetaState,
     at: u64,
-    id: PolicyId,
+    id: ScheduleId,
     volume: VolumeId,
 ) -> Decision {
-    let policy = state.policies.get(&id).ok_or_else(|| no_policy(id))?;
+    let policy = require_policy(state, id)?;
     let name = state.live_name(volume)?;
-    if state.policy_bindings.contains_key(&(volume, id)) {
+    if state.schedule_runs.contains_key(&(volume, id)) {
         return Ok(AdminResponse::Done);
     }
-    if let Some(quota) = state.quotas.get(&volume).filter(|q| !q.manual_only) {
+    if let Some(quota) = state.features.snapshots.quotas.get(&volume).filter(|q| !q.manual_only) {
         let needs = quota_demand(state, volume, Some(id));
         if needs > u64::from(quota.max) {
             let policy = policy.name.clone();
@@ -114,65 +143,67 @@ pub(crate) fn apply_policy_attach(
     }
     let policy = policy.name.clone();
     // Slots before the attachment do not count as missed.
-    let binding = PolicyBinding {
-        attached: state.applied(),
-        last_run_ms: None,
-        last_slot_ms: at,
-        previous_slot_ms: at,
-    };
-    state.policy_bindings.insert((volume, id), binding);
-    state.mark_dirty(Key::PolicyUse(volume, id));
+    let binding =
+        ScheduleRun { attached: state.applied(), last_run_ms: None, last_slot_ms: at, previous_slot_ms: at };
+    state.schedule_runs.insert((volume, id), binding);
     state.record_change(Change::Policies);
     state.log_event(at, EventKind::PolicyAttached { policy, name });
     Ok(AdminResponse::Done)
 }
 
-pub(crate) fn apply_policy_detach(
-    state: &mut MetaState,
-    at: u64,
-    id: PolicyId,
-    volume: VolumeId,
-) -> Decision {
-    let policy = state.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
-    let name = state.live_name(volume)?;
-    if state.policy_bindings.remove(&(volume, id)).is_none() {
-        return Err(AdminRefusal::PolicyNotAttached { policy, name });
+impl Apply for PolicyDetach {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
     }
-    state.mark_dirty(Key::PolicyUse(volume, id));
-    state.record_change(Change::Policies);
-    state.log_event(at, EventKind::PolicyDetached { policy, name });
-    Ok(AdminResponse::Done)
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let PolicyDetach { policy: id, volume } = *self;
+        let policy = require_policy(state, id)?.name.clone();
+        let name = state.live_name(volume)?;
+        if state.schedule_runs.remove(&(volume, id)).is_none() {
+            return Err(AdminRefusal::PolicyNotAttached { policy, name });
+        }
+        state.record_change(Change::Policies);
+        state.log_event(at, EventKind::PolicyDetached { policy, name });
+        Ok(AdminResponse::Done)
+    }
 }
 
-pub(crate) fn apply_quota(
-    state: &mut MetaState,
-    at: u64,
-    volume: VolumeId,
-    quota: Option<Quota>,
-) -> Decision {
-    let name = state.live_name(volume)?;
-    if let Some(q) = quota.filter(|q| !q.manual_only) {
-        let needs = quota_demand(state, volume, None);
-        let mut uses = policies_of(state, volume);
-        if let Some(policy) = uses.next().filter(|_| needs > u64::from(q.max)) {
-            let policy = state.policies[&policy].name.clone();
-            return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
+impl Apply for QuotaSet {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let QuotaSet { volume, quota } = *self;
+        let name = state.live_name(volume)?;
+        if let Some(q) = quota.filter(|q| !q.manual_only) {
+            let needs = quota_demand(state, volume, None);
+            if needs > u64::from(q.max)
+                && let Some(policy) = policies_of(state, volume).next()
+            {
+                let policy = state.schedules[&policy].name.clone();
+                return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
+            }
         }
-        drop(uses);
+        let quotas = &mut state.features.snapshots.quotas;
+        match quota {
+            Some(q) => quotas.insert(volume, q),
+            None => quotas.remove(&volume),
+        };
+        state.log_event(at, EventKind::QuotaSet { name, max: quota.map(|q| q.max) });
+        Ok(AdminResponse::Done)
     }
-    match quota {
-        Some(q) => drop(state.quotas.insert(volume, q)),
-        None => drop(state.quotas.remove(&volume)),
-    }
-    state.mark_dirty(Key::Quota(volume));
-    state.log_event(at, EventKind::QuotaSet { name, max: quota.map(|q| q.max) });
-    Ok(AdminResponse::Done)
 }
 
 /// Refuses a manual snapshot that would exceed the volume's quota.
 pub fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
     projects::check_snapshot_limit(state, volume, None)?;
-    let Some(quota) = state.quotas.get(&volume) else { return Ok(()) };
+    let Some(quota) = state.features.snapshots.quotas.get(&volume) else { return Ok(()) };
     let manual = charged_snapshots(state, volume).filter(|s| is_manual(state, s)).count() as u64;
     let taken = if quota.manual_only { manual } else { quota_demand(state, volume, None) };
     if taken < u64::from(quota.max) {
@@ -214,8 +245,8 @@ fn charged_snapshots(state: &MetaState, volume: VolumeId) -> impl Iterator<Item 
 /// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was
 /// detached and attached again count as manual, because detaching promised to keep them.
 fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
-    let uses = |m: &PolicyOrigin| {
-        state.policy_bindings.get(&(s.volume, m.policy)).is_some_and(|u| u.attached == m.binding)
+    let uses = |m: &RunOrigin| {
+        state.schedule_runs.get(&(s.volume, m.schedule)).is_some_and(|u| u.attached == m.binding)
     };
     !s.policy.as_ref().is_some_and(uses)
 }
@@ -223,83 +254,84 @@ fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
 /// Returns the quota that the volume needs: its manual snapshots, plus the steady-state count of each
 /// attached policy and of `more`. A policy that has more snapshots than that, because some are protected
 /// or have clones, counts with its actual number.
-pub(crate) fn quota_demand(state: &MetaState, volume: VolumeId, more: Option<PolicyId>) -> u64 {
+pub(crate) fn quota_demand(state: &MetaState, volume: VolumeId, more: Option<ScheduleId>) -> u64 {
     let mut manual = 0;
-    let mut by_policy = BTreeMap::<PolicyId, u64>::new();
+    let mut by_policy = BTreeMap::<ScheduleId, u64>::new();
     for s in charged_snapshots(state, volume) {
         match s.policy.filter(|_| !is_manual(state, s)) {
-            Some(m) => *by_policy.entry(m.policy).or_default() += 1,
+            Some(m) => *by_policy.entry(m.schedule).or_default() += 1,
             None => manual += 1,
         }
     }
-    let all: BTreeSet<PolicyId> = policies_of(state, volume).chain(more).collect();
-    let has = |p: &PolicyId| by_policy.get(p).copied().unwrap_or(0);
-    manual + all.iter().filter_map(|p| Some(state.policies.get(p)?.max_snapshots.max(has(p)))).sum::<u64>()
+    let all: BTreeSet<ScheduleId> = policies_of(state, volume).chain(more).collect();
+    let has = |p: &ScheduleId| by_policy.get(p).copied().unwrap_or(0);
+    manual + all.iter().filter_map(|p| Some(max_snapshots(policy_row(state, *p)?).max(has(p)))).sum::<u64>()
 }
 
-/// Starts the snapshots for a slot. They are sealed like any other group.
-pub(crate) fn apply_policy_run(
-    state: &mut MetaState,
-    at: u64,
-    id: PolicyId,
-    items: &[SnapshotItem],
-    slot_ms: u64,
-) -> Decision {
-    if !state.policies.contains_key(&id) {
-        return Err(no_policy(id));
+impl Apply for PolicyRun {
+    type Output = Decision;
+
+    fn hold(&self, state: &MetaState) -> HoldRule {
+        let held = self.items.iter().find(|item| state.hold(item.volume).is_some());
+        held.map_or(HoldRule::Free, |item| HoldRule::Never(item.volume))
     }
-    for item in items {
-        if !state.policy_bindings.get(&(item.volume, id)).is_some_and(|binding| binding.may_run(slot_ms, at))
-        {
-            // The policy was detached in the meantime, or this slot has already run.
-            return Err(AdminRefusal::Changed { name: state.live_name(item.volume)? });
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let PolicyRun { policy: id, ref items, slot_ms } = *self;
+        require_policy(state, id)?;
+        for item in items {
+            if !state
+                .schedule_runs
+                .get(&(item.volume, id))
+                .is_some_and(|binding| binding.may_run(slot_ms, at))
+            {
+                // The policy was detached in the meantime, or this slot has already run.
+                return Err(AdminRefusal::Changed { name: state.live_name(item.volume)? });
+            }
+            check_name(&item.name)?;
         }
-        check_name(&item.name)?;
+        let owner = SnapshotOwner::Policy { policy: id, slot_ms };
+        let response = state.begin_seal(at, items, &BTreeMap::new(), 0, owner)?;
+        for item in items {
+            let row = state.schedule_runs.get_mut(&(item.volume, id)).expect("looked up above");
+            row.previous_slot_ms = row.last_slot_ms;
+            row.last_slot_ms = slot_ms;
+        }
+        state.record_change(Change::Policies);
+        Ok(response)
     }
-    let owner = SnapshotOwner::Policy { policy: id, slot_ms };
-    let response = state.begin_seal(at, items, &BTreeMap::new(), 0, owner)?;
-    for item in items {
-        let row = state.policy_bindings.get_mut(&(item.volume, id)).expect("looked up above");
-        row.previous_slot_ms = row.last_slot_ms;
-        row.last_slot_ms = slot_ms;
-        state.mark_dirty(Key::PolicyUse(item.volume, id));
-    }
-    state.record_change(Change::Policies);
-    Ok(response)
 }
 
 /// Makes the slot due again after the seal of its run was aborted.
-pub(crate) fn on_run_aborted(state: &mut MetaState, volume: VolumeId, origin: PolicyOrigin) {
-    let key = (volume, origin.policy);
-    if let Some(row) = state.policy_bindings.get_mut(&key).filter(|u| u.last_slot_ms == origin.slot_ms) {
+pub(crate) fn on_run_aborted(state: &mut MetaState, volume: VolumeId, origin: RunOrigin) {
+    let key = (volume, origin.schedule);
+    if let Some(row) = state.schedule_runs.get_mut(&key).filter(|u| u.last_slot_ms == origin.slot_ms) {
         row.last_slot_ms = row.previous_slot_ms;
-        state.mark_dirty(Key::PolicyUse(key.0, key.1));
         state.record_change(Change::Policies);
     }
 }
 
 /// Records a run whose snapshot has been sealed, and deletes the snapshots that this has made expire.
-pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, origin: PolicyOrigin) {
-    let binding = state.policy_bindings.get_mut(&(volume, origin.policy));
+pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, origin: RunOrigin) {
+    let binding = state.schedule_runs.get_mut(&(volume, origin.schedule));
     let Some(binding) = binding.filter(|binding| binding.attached == origin.binding) else { return };
     binding.last_run_ms = Some(origin.slot_ms);
-    state.mark_dirty(Key::PolicyUse(volume, origin.policy));
-    if !state.header.clock.jumped_recently() && !backups::is_paused(state) {
+    if !state.header.clock.jumped_recently() && !state.is_paused() {
         apply_retention(state, at, volume, origin);
     }
 }
 
-fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: PolicyOrigin) {
-    let Some(policy) = state.policies.get(&newest.policy) else { return };
+fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: RunOrigin) {
+    let Some(policy) = policy_row(state, newest.schedule) else { return };
     // A snapshot that is dated after the newest one would take the place of a current one for as long as its
     // date is ahead. It is not deleted either, because the present clock may be the wrong one.
-    let counts = |m: &PolicyOrigin| m.binding == newest.binding && m.slot_ms <= newest.slot_ms;
-    let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state == SnapshotState::Sealed);
+    let counts = |m: &RunOrigin| m.binding == newest.binding && m.slot_ms <= newest.slot_ms;
+    let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state() == SnapshotState::Sealed);
     let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
         state.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
-    let mut kept = policy.retention.retained(&slots);
+    let mut kept = policy.keep.retained(&slots);
     // After the clock was set back, the snapshots that were taken last do not have the latest slots.
-    kept.extend((0..keys.len()).rev().take(policy.retention.last as usize));
+    kept.extend((0..keys.len()).rev().take(policy.keep.last as usize));
     let mut names = Vec::new();
     let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
     for key in surplus {
@@ -322,31 +354,49 @@ fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: Pol
 
 /// Removes the policy bindings and the quota of an erased volume.
 pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
-    let uses: Vec<PolicyId> = policies_of(state, volume).collect();
+    let uses: Vec<ScheduleId> = policies_of(state, volume).collect();
     for id in uses {
-        state.policy_bindings.remove(&(volume, id));
-        state.mark_dirty(Key::PolicyUse(volume, id));
+        state.schedule_runs.remove(&(volume, id));
     }
-    if state.quotas.remove(&volume).is_some() {
-        state.mark_dirty(Key::Quota(volume));
-    }
+    state.features.snapshots.quotas.remove(&volume);
 }
 
 // Read-only accessors.
 
 /// Returns all policies.
-pub fn policies(state: &MetaState) -> &BTreeMap<PolicyId, Policy> {
-    &state.policies
+pub fn policies(state: &MetaState) -> BTreeMap<ScheduleId, &ScheduleRow> {
+    state.schedules.keys().filter_map(|id| Some((*id, policy_row(state, *id)?))).collect()
 }
 
-/// Returns all bindings of policies to volumes.
-pub fn policy_bindings(state: &MetaState) -> &BTreeMap<(VolumeId, PolicyId), PolicyBinding> {
-    &state.policy_bindings
+/// Returns the schedule with this ID, if it is a snapshot policy.
+pub(super) fn policy_row(state: &MetaState, id: ScheduleId) -> Option<&ScheduleRow> {
+    state.schedules.get(&id).filter(|row| row.action.is::<TakeSnapshots>())
+}
+
+fn require_policy(state: &MetaState, id: ScheduleId) -> Result<&ScheduleRow, AdminRefusal> {
+    policy_row(state, id)
+        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Policy, name: id.to_string() })
+}
+
+/// Returns the number of snapshots per volume that a policy retains in the steady state.
+///
+/// # Panics
+///
+/// Panics if the schedule is not a snapshot policy.
+pub(crate) fn max_snapshots(policy: &ScheduleRow) -> u64 {
+    policy.action.get::<TakeSnapshots>().expect("the schedule is a snapshot policy").max_snapshots
+}
+
+/// Collects all bindings of policies to volumes.
+pub fn policy_bindings(state: &MetaState) -> BTreeMap<(VolumeId, ScheduleId), &ScheduleRun> {
+    let policies = policies(state);
+    let bindings = state.schedule_runs.iter().filter(|((_, id), _)| policies.contains_key(id));
+    bindings.map(|(key, binding)| (*key, binding)).collect()
 }
 
 /// Returns the snapshot quota of a volume.
 pub fn quota(state: &MetaState, volume: VolumeId) -> Option<Quota> {
-    state.quotas.get(&volume).copied()
+    state.features.snapshots.quotas.get(&volume).copied()
 }
 
 /// Looks up a snapshot policy by name.
@@ -354,20 +404,28 @@ pub fn quota(state: &MetaState, volume: VolumeId) -> Option<Quota> {
 /// # Errors
 ///
 /// Fails if there is none.
-pub fn find_policy(state: &MetaState, name: &str) -> Result<PolicyId, AdminRefusal> {
+pub fn find_policy(state: &MetaState, name: &str) -> Result<ScheduleId, AdminRefusal> {
     let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Policy, name: name.to_owned() };
-    state.policies.iter().find(|(_, policy)| policy.name == name).map(|(id, _)| *id).ok_or_else(not_found)
+    policies(state)
+        .into_iter()
+        .find(|(_, policy)| policy.name == name)
+        .map(|(id, _)| id)
+        .ok_or_else(not_found)
 }
 
 /// Returns the policies that are attached to a volume.
-pub fn policies_of(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = PolicyId> + '_ {
-    let range = (volume, PolicyId(0))..=(volume, PolicyId(u64::MAX));
-    state.policy_bindings.range(range).map(|((_, p), _)| *p)
+pub fn policies_of(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = ScheduleId> + '_ {
+    let range = (volume, ScheduleId(0))..=(volume, ScheduleId(u64::MAX));
+    state
+        .schedule_runs
+        .range(range)
+        .map(|((_, id), _)| *id)
+        .filter(move |id| policy_row(state, *id).is_some())
 }
 
 /// Returns the volumes that a policy is attached to, including those in the trash.
-pub(super) fn policy_volumes(state: &MetaState, id: PolicyId) -> impl Iterator<Item = VolumeId> + '_ {
-    state.policy_bindings.keys().filter(move |(_, p)| *p == id).map(|(v, _)| *v)
+pub(super) fn policy_volumes(state: &MetaState, id: ScheduleId) -> impl Iterator<Item = VolumeId> + '_ {
+    state.schedule_runs.keys().filter(move |(_, p)| *p == id).map(|(v, _)| *v)
 }
 
 /// Validates a policy definition. `max_snapshots` is the number of snapshots per volume that it would retain.
@@ -406,8 +464,4 @@ pub fn check_policy(
 pub fn scheduled_snapshot_name(policy: &str, slot_ms: u64) -> String {
     let m = Moment::from_unix_ms(slot_ms);
     format!("{policy}-{:04}{:02}{:02}-{:02}{:02}", m.year, m.month, m.day, m.hour, m.minute)
-}
-
-fn no_policy(id: PolicyId) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: ObjectKind::Policy, name: id.to_string() }
 }

@@ -10,23 +10,23 @@
 pub(super) mod calls;
 pub mod commands;
 
-use crate::core::branches::rows::{Phase, PolicyId};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::clock::is_in_future;
-use crate::core::commands::command::{Op, SnapshotItem};
-use crate::core::membership::rows::Fill;
 use crate::core::tables::changelog::Change;
 use crate::features::rewind;
-use crate::features::snapshots::rows::{Policy, PolicyBinding};
 use crate::registry::{Context, View};
 use crate::state::MetaState;
-use commands::{policies, policies_of, policy_bindings, policy_volumes, scheduled_snapshot_name};
+use crate::stored::{Phase, PolicyRun, ScheduleRun, SnapshotItem};
+use commands::{
+    max_snapshots, policies_of, policy_bindings, policy_row, policy_volumes, scheduled_snapshot_name,
+};
 use errors::health_codes;
 use proto::checksum::xxh3;
 use proto::text::count as counted;
-use proto::{BranchId, DriveId, LogIndex, Span, Time, VolumeId};
+use proto::{BranchId, DriveId, LogIndex, ScheduleId, SnapshotId, Span, Time, VolumeId};
 use schedule::jitter;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::rows::{Fill, ScheduleRow};
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ const LATE_MS: u64 = 10 * 60_000;
 /// A check examines every binding, so the next one waits a millisecond for each this many bindings.
 const BINDINGS_PER_MS: usize = 50;
 
-type Binding = (VolumeId, PolicyId);
+type Binding = (VolumeId, ScheduleId);
 
 #[derive(Debug, Default)]
 pub(super) struct PolicyScheduler {
@@ -94,16 +94,17 @@ impl PolicyScheduler {
             self.next = self.not_before;
             return;
         }
-        self.not_before = now + Span::millis((policy_bindings(state).len() / BINDINGS_PER_MS) as u64);
+        self.not_before = now + Span::millis((state.schedule_runs.len() / BINDINGS_PER_MS) as u64);
         if !cx.core.clock_is_trusted(state) {
             self.next = now + CLOCK_INTERVAL;
             return;
         }
-        self.next = if policy_bindings(state).is_empty() { Time::NEVER } else { now + RECHECK_INTERVAL };
+        let bindings = policy_bindings(state);
+        self.next = if bindings.is_empty() { Time::NEVER } else { now + RECHECK_INTERVAL };
         self.tried.retain(|_, at| now < *at + RETRY_INTERVAL);
         let mut groups = BTreeMap::<_, Vec<VolumeId>>::new();
-        for (key, binding) in policy_bindings(state) {
-            let policy = &policies(state)[&key.1];
+        for (key, binding) in bindings {
+            let policy = &state.schedules[&key.1];
             if !state.volumes().contains_key(&key.0) || state.hold(key.0).is_some() {
                 continue;
             }
@@ -130,7 +131,7 @@ impl PolicyScheduler {
     fn run(
         &mut self,
         cx: &mut Context,
-        policy: PolicyId,
+        policy: ScheduleId,
         volumes: &[VolumeId],
         slot_ms: u64,
     ) -> Option<Span> {
@@ -170,10 +171,10 @@ impl PolicyScheduler {
             self.refused.remove(&key);
             self.tried.insert(key, cx.core.now);
         }
-        let op = Op::PolicyRun { policy, items: items.clone(), slot_ms };
-        if cx.core.propose_internal(ProposalKey::PolicyRun(volumes[0], policy), op) {
+        let op = PolicyRun { policy, items: items.clone(), slot_ms };
+        if cx.core.propose_internal(ProposalKey::PolicyRun(volumes[0], policy), op.into()) {
             for item in items {
-                cx.core.use_freeze(state, item.volume, item.id);
+                cx.core.use_freeze(state, item.volume, item.id.0);
             }
         }
         None
@@ -196,10 +197,10 @@ impl PolicyScheduler {
         // The volumes of a policy mostly have the same last slot, and evaluating a schedule is slow.
         let mut next_slots = BTreeMap::new();
         for (key, binding) in policy_bindings(state) {
-            let policy = &policies(state)[&key.1];
+            let policy = &state.schedules[&key.1];
             // The delay is measured from the first missed slot.
             let missed = *next_slots.entry((key.1, binding.last_slot_ms)).or_insert_with(|| {
-                policy.schedules.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min()
+                policy.times.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min()
             });
             let due_ms = missed.unwrap_or(u64::MAX).saturating_add(delay_ms(state, policy, key.0));
             if view.core.wall_ms < due_ms.saturating_add(LATE_MS) {
@@ -213,16 +214,16 @@ impl PolicyScheduler {
                 code: health_codes::POLICY_LATE.into(),
                 text: format!("Policy {} is overdue on volume {}", policy.name, volume.name),
                 since_ms: Some(due_ms),
-                action: self.late_reason(view, *key),
+                action: self.late_reason(view, key),
             });
         }
     }
 
     /// Describes a policy with its volumes in all projects.
-    pub(super) fn policy_view(&self, view: &View, id: PolicyId, p: &Policy) -> v1::Policy {
+    pub(super) fn policy_view(&self, view: &View, id: ScheduleId, p: &ScheduleRow) -> v1::Policy {
         let state = view.state;
         let of = |volume: VolumeId| {
-            let binding = &policy_bindings(state)[&(volume, id)];
+            let binding = &state.schedule_runs[&(volume, id)];
             let name = state.volumes().get(&volume)?.name.clone();
             let delay = delay_ms(state, p, volume);
             let (next_run_ms, waits) = match due(p, binding, delay, view.core.wall_ms) {
@@ -236,10 +237,10 @@ impl PolicyScheduler {
         };
         v1::Policy {
             name: p.name.clone(),
-            schedules: p.schedules.iter().map(|s| s.text().to_owned()).collect(),
+            schedules: p.times.iter().map(|s| s.text().to_owned()).collect(),
             jitter_ms: p.jitter_ms,
-            retention: Some(p.retention.into()),
-            max_snapshots: p.max_snapshots,
+            retention: Some(p.keep.into()),
+            max_snapshots: max_snapshots(p),
             created_ms: p.created_ms,
             volumes: policy_volumes(state, id).filter_map(of).collect(),
         }
@@ -269,7 +270,7 @@ pub(super) fn future_snapshot_check(view: &View, checks: &mut Vec<HealthCheck>) 
 }
 
 /// Returns by how many milliseconds the volume's runs follow their slots. All volumes of a group have the same delay.
-fn delay_ms(state: &MetaState, policy: &Policy, volume: VolumeId) -> u64 {
+fn delay_ms(state: &MetaState, policy: &ScheduleRow, volume: VolumeId) -> u64 {
     if policy.jitter_ms == 0 {
         return 0;
     }
@@ -285,14 +286,14 @@ enum Due {
 }
 
 /// Returns when the binding is due, if its runs follow their slots by `delay` milliseconds.
-fn due(policy: &Policy, binding: &PolicyBinding, delay: u64, wall_ms: u64) -> Due {
+fn due(policy: &ScheduleRow, binding: &ScheduleRun, delay: u64, wall_ms: u64) -> Due {
     let now = wall_ms.saturating_sub(delay);
-    let last = policy.schedules.iter().filter_map(|s| s.last_until(now)).max();
+    let last = policy.times.iter().filter_map(|s| s.last_until(now)).max();
     if let Some(slot_ms) = last.filter(|slot| binding.may_run(*slot, wall_ms)) {
         return Due::Now { slot_ms };
     }
     let after = now.max(binding.last_slot_ms);
-    match policy.schedules.iter().filter_map(|s| s.next_after(after)).min() {
+    match policy.times.iter().filter_map(|s| s.next_after(after)).min() {
         Some(next) => Due::At { wall_ms: next + delay },
         None => Due::Never,
     }
@@ -300,42 +301,41 @@ fn due(policy: &Policy, binding: &PolicyBinding, delay: u64, wall_ms: u64) -> Du
 
 /// Returns the names of the policies that are attached to a volume.
 pub(crate) fn policy_names(state: &MetaState, volume: VolumeId) -> Vec<String> {
-    policies_of(state, volume).filter_map(|p| policies(state).get(&p)).map(|p| p.name.clone()).collect()
+    policies_of(state, volume).map(|id| state.schedules[&id].name.clone()).collect()
 }
 
 /// Returns the policy's name, or its ID if it has been deleted.
-pub(super) fn policy_label(state: &MetaState, id: PolicyId) -> String {
-    policies(state)
-        .get(&id)
-        .map_or_else(|| format!("{} {id}", ObjectKind::Policy.as_str()), |p| p.name.clone())
+pub(super) fn policy_label(state: &MetaState, id: ScheduleId) -> String {
+    policy_row(state, id).map_or_else(|| format!("{} {id}", ObjectKind::Policy.as_str()), |p| p.name.clone())
 }
 
 /// Returns the snapshot that a run takes of a volume, or the reason why it cannot take one.
 fn run_item(
     state: &MetaState,
     volume: VolumeId,
-    policy: PolicyId,
+    policy: ScheduleId,
     slot_ms: u64,
 ) -> Result<SnapshotItem, String> {
     let row = &state.volumes()[&volume];
     if let Some(reason) = obstacle(state, row.branch) {
         return Err(format!("{}: {reason}", row.name));
     }
-    let base = scheduled_snapshot_name(&policies(state)[&policy].name, slot_ms);
+    let base = scheduled_snapshot_name(&state.schedules[&policy].name, slot_ms);
     // Another snapshot may already have this name, so try numeric suffixes too.
     let mut names = std::iter::once(base.clone()).chain((2..10).map(|n| format!("{base}.{n}")));
     let free = names.find(|name| state.snapshot_named(volume, name).is_none());
     let name = free.ok_or_else(|| format!("snapshot {}@{base} already exists", row.name))?;
     let id = run_id(state, volume, policy, slot_ms, state.branches()[&row.branch].generation.0);
-    Ok(SnapshotItem { volume, branch: row.branch, name, id })
+    Ok(SnapshotItem { volume, branch: row.branch, name, id: SnapshotId(id) })
 }
 
 /// Returns the reason why no scheduled snapshot is taken of the branch now. A full drive is such a reason:
 /// after a snapshot, overwrites need new space, so the guest's writes would start to fail.
 pub(crate) fn obstacle(state: &MetaState, branch: BranchId) -> Option<String> {
     let row = &state.branches()[&branch];
-    let full = |d: &DriveId| state.drives().get(d).is_some_and(|d| d.fill.is_some_and(|f| f.0 == Fill::Full));
-    if row.phase == Phase::Creating {
+    let full =
+        |d: &DriveId| state.drives().get(d).is_some_and(|d| d.fill.is_some_and(|f| f.level() == Fill::Full));
+    if row.phase() == Phase::Creating {
         Some("the volume is being created".into())
     } else if row.sealing.is_some() {
         Some("another snapshot is in progress".into())
@@ -349,7 +349,7 @@ pub(crate) fn obstacle(state: &MetaState, branch: BranchId) -> Option<String> {
 
 /// Derives a globally unique snapshot ID without an RNG. The cluster ID is random, and the other inputs are
 /// unique within the cluster.
-fn run_id(state: &MetaState, volume: VolumeId, policy: PolicyId, slot_ms: u64, generation: u32) -> u128 {
+fn run_id(state: &MetaState, volume: VolumeId, policy: ScheduleId, slot_ms: u64, generation: u32) -> u128 {
     let cluster = state.header().cluster.as_ref().map_or(0, |c| c.id.0);
     let parts = [volume.0, policy.0, slot_ms, u64::from(generation)];
     parts.into_iter().fold(cluster, |id, part| {

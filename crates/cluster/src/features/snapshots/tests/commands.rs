@@ -3,42 +3,47 @@
 //! The tests check exact responses, also to duplicate and delayed commands. A retention list is pending until
 //! its drive acknowledges it. See `docs/internals/consistency.md#snapshots`.
 
-use crate::core::commands::command::SnapshotItem;
+use crate::stored::{
+    AckedList, Created, Detach, Propose, RetentionListsAcked, Seal, SealAbort, Sealed, SnapshotCreate,
+    SnapshotDelete, SnapshotItem, SnapshotLabel, SnapshotProtect, SnapshotRename, SnapshotState,
+    SnapshotsStarted, VolumeDelete, VolumeResize,
+};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, MetaState, Op, Seal, SnapshotState};
+use crate::{AdminRefusal, AdminResponse, MetaState, Op};
 use errors::ErrorCode;
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind};
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generations, LogIndex, RetentionList, VolumeId,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generations, LogIndex, RetentionList, SnapshotId,
+    VolumeId,
 };
 use schema::refusal::ObjectKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn item(world: &World, volume: VolumeId, name: &str) -> SnapshotItem {
     let branch = world.state.volumes()[&volume].branch;
-    SnapshotItem { volume, branch, name: name.into(), id: 7 }
+    SnapshotItem { volume, branch, name: name.into(), id: SnapshotId(7) }
 }
 
 fn create(items: Vec<SnapshotItem>) -> Op {
-    Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
+    SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }.into()
 }
 
 /// Returns the expected response for snapshots started at the given branches and generations.
 fn started(keys: &[(BranchId, u32)]) -> Result<AdminResponse, AdminRefusal> {
-    Ok(AdminResponse::SnapshotsStarted { keys: keys.iter().map(|(b, n)| (*b, g(*n))).collect() })
+    Ok(AdminResponse::of(&SnapshotsStarted { views: keys.iter().map(|(b, n)| (*b, g(*n)).into()).collect() }))
 }
 
 /// Reports that the session at `epoch` has sealed generation `n`, and returns the resulting views.
 fn confirm(world: &mut World, branch: BranchId, epoch: Epoch, n: u32) -> proto::BranchViews {
-    match world.node(Op::Sealed { branch, epoch, generation: g(n) }) {
+    match world.node(Sealed { branch, epoch, generation: g(n) }) {
         MetaResponse::Views { views, .. } => views,
         other => panic!("{other:?}"),
     }
 }
 
 fn delete(branch: BranchId, n: u32, name: &str) -> Op {
-    Op::SnapshotDelete { branch, generation: g(n), name: name.into() }
+    SnapshotDelete { branch, generation: g(n), name: name.into() }.into()
 }
 
 #[test]
@@ -47,7 +52,7 @@ fn a_cleanly_detached_volume_is_sealed_at_once() {
     assert_eq!(world.pending_lists(), [], "no list is pending without snapshots");
     assert_eq!(world.snapshot(volume, "a"), started(&[(b, 1)]));
     let row = &world.state.snapshots()[&(b, g(1))];
-    assert_eq!((row.state, row.size, row.group), (SnapshotState::Sealed, 40 * MIB, None));
+    assert_eq!((row.state(), row.size, row.group), (SnapshotState::Sealed, 40 * MIB, None));
     let branch = &world.state.branches()[&b];
     assert_eq!((branch.generation, branch.unsealed, branch.sealing), (g(2), g(2), None));
     assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), b)));
@@ -96,7 +101,7 @@ fn an_ended_session_cannot_confirm_a_seal() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
-    world.node(Op::Detach { branch, epoch, clean: false });
+    world.node(Detach { branch, epoch, clean: false });
     assert!(confirm(&mut world, branch, epoch, 1).sealing.is_some(), "the session has ended");
     let next = world.guest(branch, 2);
     assert!(next.views.sealing.is_some(), "the next session inherits the seal");
@@ -111,11 +116,11 @@ fn a_clean_detach_seals_and_an_unclean_one_does_not() {
         let epoch = world.guest(branch, 1).epoch;
         world.snapshot(volume, &format!("s{round}")).unwrap();
         for _ in 0..2 {
-            assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaResponse::Ok);
-            let sealed = world.state.snapshots()[&(branch, g(round))].state == SnapshotState::Sealed;
+            assert_eq!(world.node(Detach { branch, epoch, clean }), MetaResponse::Ok);
+            let sealed = world.state.snapshots()[&(branch, g(round))].state() == SnapshotState::Sealed;
             assert_eq!(sealed, clean);
         }
-        let late = world.node(Op::Detach { branch, epoch: Epoch(epoch.0 - 1), clean: true });
+        let late = world.node(Detach { branch, epoch: Epoch(epoch.0 - 1), clean: true });
         assert!(matches!(late, MetaResponse::Refused(MetaRefusal::OldEpoch { .. })));
         assert_eq!(
             world.state.branches()[&branch].sealing.is_some(),
@@ -131,7 +136,7 @@ fn an_aborted_seal_raises_the_head_and_seals_nothing() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
-    let cancel = |n| Op::SealAbort { branch, generation: g(n) };
+    let cancel = |n| SealAbort { branch, generation: g(n) };
     assert!(!world.internal(cancel(2)) && !world.internal(cancel(0)), "another generation");
     assert!(world.internal(cancel(1)));
     assert!(!world.internal(cancel(1)), "duplicate");
@@ -159,7 +164,7 @@ fn an_aborted_seal_raises_the_head_and_seals_nothing() {
 fn invalid_snapshot_requests_are_refused() {
     let mut world = World::with_nodes(3);
     let op = world.create_op("v", MIB, &[1, 2, 3]);
-    let Ok(AdminResponse::VolumeCreated { volume }) = world.admin(op) else { panic!() };
+    let volume = world.create(op);
     assert_eq!(world.snapshot(volume, "a"), err_not_ready("v"));
     let (volume, _) = world.volume("w", MIB, &[1, 2, 3]);
     let mut moved = item(&world, volume, "a");
@@ -173,11 +178,12 @@ fn invalid_snapshot_requests_are_refused() {
         (create(vec![]), ErrorCode::INVALID_GROUP),
         (create(vec![item(&world, volume, "a"), item(&world, volume, "b")]), ErrorCode::INVALID_GROUP),
         (
-            Op::SnapshotCreate {
+            SnapshotCreate {
                 items: vec![item(&world, volume, "a")],
                 labels: [("a b".to_owned(), String::new())].into(),
                 protect_until_ms: 0,
-            },
+            }
+            .into(),
             ErrorCode::INVALID_LABEL,
         ),
     ] {
@@ -220,7 +226,7 @@ fn a_group_is_sealed_completely_or_not_at_all() {
     assert_eq!(views.sealing, None);
     for (b, n) in [(x, 2), (y, 1), (z, 1)] {
         let row = &world.state.snapshots()[&(b, g(n))];
-        assert_eq!((row.state, row.group), (SnapshotState::Sealed, group));
+        assert_eq!((row.state(), row.group), (SnapshotState::Sealed, group));
         assert_eq!(seal(&world, b), None);
         assert_eq!(world.state.branches()[&b].unsealed, g(n + 1));
     }
@@ -228,11 +234,8 @@ fn a_group_is_sealed_completely_or_not_at_all() {
     let op = all(&world, "h");
     world.admin(op).unwrap();
     confirm(&mut world, x, epoch, 3);
-    assert!(world.internal(Op::SealAbort { branch: x, generation: g(3) }));
-    assert!(
-        !world.internal(Op::SealAbort { branch: y, generation: g(2) }),
-        "the whole group is already aborted"
-    );
+    assert!(world.internal(SealAbort { branch: x, generation: g(3) }));
+    assert!(!world.internal(SealAbort { branch: y, generation: g(2) }), "the whole group is already aborted");
     assert_eq!(world.state.snapshots().len(), 4);
     for (b, n) in [(x, 4), (y, 3), (z, 3)] {
         let row = &world.state.branches()[&b];
@@ -246,7 +249,7 @@ fn a_group_is_sealed_completely_or_not_at_all() {
     assert!(world.state.branches().values().all(|b| b.sealing.is_none()), "a clean detach drains, too");
     let op = all(&world, "j");
     world.admin(op).unwrap();
-    assert!(world.state.snapshots().values().all(|s| s.state == SnapshotState::Sealed));
+    assert!(world.state.snapshots().values().all(|s| s.state() == SnapshotState::Sealed));
 }
 
 #[test]
@@ -255,19 +258,15 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     world.snapshot(volume, "a").unwrap();
     world.snapshot(volume, "b").unwrap();
     world.ack_lists();
-    let rename = |from: &str, to: &str| Op::SnapshotRename {
-        branch,
-        generation: g(1),
-        from: from.into(),
-        to: to.into(),
-    };
+    let rename =
+        |from: &str, to: &str| SnapshotRename { branch, generation: g(1), from: from.into(), to: to.into() };
     assert_eq!(world.admin(rename("a", "b")), err_exists(ObjectKind::Snapshot, "v@b"));
     assert_eq!(world.refusal_code(rename("a", "-")), ErrorCode::INVALID_NAME);
     assert_eq!(world.admin(rename("a", "c")), Ok(AdminResponse::Done));
     let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
     assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "delayed command");
     assert_eq!(world.admin(delete(branch, 1, "a")), Err(changed), "a delete by the old name is refused");
-    let protect = |until_ms, force: Option<&str>| Op::SnapshotProtect {
+    let protect = |until_ms, force: Option<&str>| SnapshotProtect {
         branch,
         generation: g(1),
         name: "c".into(),
@@ -289,19 +288,19 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     assert_eq!(world.refusal_code(protect(far - 1, None)), ErrorCode::SNAPSHOT_PROTECTED);
     assert_eq!(world.admin(protect(far + 1, None)), Ok(AdminResponse::Done));
     assert_eq!(world.admin(protect(0, Some("mistyped"))), Ok(AdminResponse::Done));
-    let label = Op::SnapshotLabel {
+    let label = SnapshotLabel {
         branch,
         generation: g(1),
         name: "c".into(),
         set: [("app".to_owned(), "db".to_owned())].into(),
-        remove: BTreeSet::new(),
+        remove: Default::default(),
     };
     assert_eq!(world.admin(label), Ok(AdminResponse::Done));
     assert_eq!(world.state.snapshots()[&(branch, g(1))].labels["app"], "db");
     assert_eq!(world.pending_lists(), [], "metadata changes need no retention lists");
     let has =
         AdminRefusal::HasSnapshots { name: "v".into(), count: 2, snapshots: vec!["c".into(), "b".into()] };
-    let plain = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
+    let plain = VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
     assert_eq!(world.admin(plain), Err(has));
     assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminResponse::Done));
     assert_eq!(world.refusal_code(delete(branch, 1, "c")), ErrorCode::NOT_FOUND, "duplicate");
@@ -322,12 +321,14 @@ fn a_volume_can_be_deleted_during_a_seal() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
-    let removal = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: true };
+    let removal = VolumeDelete { volume, force: Some("x".into()), with_snapshots: true };
     assert_eq!(world.admin(removal), Ok(AdminResponse::Done));
-    let late = world.node(Op::Sealed { branch, epoch, generation: g(1) });
+    let late = world.node(Sealed { branch, epoch, generation: g(1) });
     assert_eq!(late, MetaResponse::Refused(MetaRefusal::NoSuchVolume));
-    assert!(!world.internal(Op::SealAbort { branch, generation: g(1) }));
-    let ack = Op::RetentionListsAcked { lists: vec![(drive_of(1), branch, CommitIndex(u64::MAX))] };
+    assert!(!world.internal(SealAbort { branch, generation: g(1) }));
+    let ack = RetentionListsAcked {
+        lists: vec![AckedList { drive: drive_of(1), branch, index: CommitIndex(u64::MAX) }],
+    };
     assert!(!world.internal(ack));
 }
 
@@ -392,12 +393,18 @@ fn an_older_acknowledgement_does_not_clear_a_pending_list() {
     let first = world.state.retention_list(branch, d).unwrap();
     world.snapshot(volume, "b").unwrap();
     assert!(
-        !world.internal(Op::RetentionListsAcked { lists: vec![(d, branch, first.index)] }),
+        !world.internal(RetentionListsAcked {
+            lists: vec![AckedList { drive: d, branch, index: first.index }]
+        }),
         "an older list"
     );
     let second = world.state.retention_list(branch, d).unwrap();
     assert!(second.index > first.index && second.is_valid() && first.is_valid());
-    assert!(world.internal(Op::RetentionListsAcked { lists: vec![(d, branch, second.index)] }));
+    assert!(
+        world.internal(RetentionListsAcked {
+            lists: vec![AckedList { drive: d, branch, index: second.index }]
+        })
+    );
     assert_eq!(world.pending_lists(), [2, 3].map(|n| (drive_of(n), branch)));
     // Pending lists survive a reload of the state.
     let loaded = MetaState::load(world.state.rows()).unwrap();
@@ -411,12 +418,20 @@ fn growth_sends_retention_lists_for_the_new_replicas() {
     world.snapshot(volume, "a").unwrap();
     world.ack_lists();
     let plan = plan_on([1, 2, 3], 1);
-    world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
+    world.admin(VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
     let attachment = world.maintenance(branch, 1);
     let failed = vec![drive_of(3)];
     let epoch = attachment.epoch;
     let placement = attachment.placement.unwrap();
-    world.node(Op::Created { branch, epoch, placement, chunks: 0..u32::MAX, failed, replacements: vec![] });
+    world.node(Created {
+        branch,
+        epoch,
+        placement,
+        first_chunk: 0,
+        end_chunk: u32::MAX,
+        failed,
+        replacements: vec![],
+    });
     assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), branch)));
     assert_eq!(
         world.state.retention_list(branch, drive_of(3)).unwrap().incomplete.len(),
@@ -484,7 +499,7 @@ mod random {
                 drop(world.admin(create(all)));
             }
             3..=5 => drop(confirm(world, b, row.epoch, row.generation.0 - 1)),
-            6 => drop(world.internal(Op::SealAbort { branch: b, generation: g(row.generation.0 - 1) })),
+            6 => drop(world.internal(SealAbort { branch: b, generation: g(row.generation.0 - 1) })),
             7 | 8 => {
                 let all: Vec<_> = world.state.snapshots().iter().map(|(k, s)| (*k, s.name.clone())).collect();
                 let Some(((branch, generation), name)) = all.get(n[1] as usize % all.len().max(1)) else {
@@ -493,7 +508,7 @@ mod random {
                 drop(world.admin(delete(*branch, generation.0, name)));
             }
             9 => match row.session {
-                Some(_) => drop(world.node(Op::Detach { branch: b, epoch: row.epoch, clean: n[1] % 2 == 0 })),
+                Some(_) => drop(world.node(Detach { branch: b, epoch: row.epoch, clean: n[1] % 2 == 0 })),
                 None => drop(world.attach(b, n[1] % 4 + 1, SessionKind::Guest)),
             },
             10..=12 => {
@@ -505,7 +520,7 @@ mod random {
                     _ => (InSync, ChangeCause::Promoted(1)),
                 };
                 let changes = vec![to(&c, chunk, cause, m.location.drive, state)];
-                world.node(Op::Propose { branch: b, epoch: row.epoch, changes });
+                world.node(Propose { branch: b, epoch: row.epoch, changes });
             }
             13 => drop(world.place(b, n[1] % 3, n[2] % 4 + 1, None)),
             _ => {
@@ -514,7 +529,9 @@ mod random {
                 let list = world.state.retention_list(*b, *d).expect("the branch exists");
                 let index = list.index;
                 drives.0.insert((*d, *b), list);
-                world.internal(Op::RetentionListsAcked { lists: vec![(*d, *b, index)] });
+                world.internal(RetentionListsAcked {
+                    lists: vec![AckedList { drive: *d, branch: *b, index }],
+                });
             }
         }
     }

@@ -3,17 +3,18 @@
 //!
 //! A slot is a point in time at which a policy's schedule calls for a snapshot.
 
-use crate::core::branches::rows::PolicyId;
-use crate::core::commands::command::SnapshotItem;
 use crate::features::snapshots;
-use crate::features::snapshots::rows::Quota;
+use crate::stored::{
+    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, SealAbort, Sealed,
+    SnapshotDelete, SnapshotItem, SnapshotProtect, VolumeRestore,
+};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{attach_policy_request, policy_request};
 use crate::testing::*;
 use crate::{AdminRefusal, AdminResponse, Op, Response};
 use errors::ErrorCode;
 use proptest::prelude::*;
-use proto::{BranchId, Generation, Span, VolumeId};
+use proto::{BranchId, Generation, ScheduleId, SnapshotId, Span, VolumeId};
 use schedule::{Retention, Schedule};
 use schema::refusal::ObjectKind;
 use schema::{rpc, v1};
@@ -21,7 +22,7 @@ use std::collections::BTreeSet;
 
 const SIZE: u64 = 20 * MIB;
 const DAY: u64 = 86_400_000;
-const POLICY: PolicyId = PolicyId(1);
+const POLICY: ScheduleId = ScheduleId(1);
 
 fn keep_last(last: u32) -> Retention {
     Retention { last, ..Retention::default() }
@@ -29,22 +30,23 @@ fn keep_last(last: u32) -> Retention {
 fn create(name: &str, retention: Retention) -> Op {
     let max_snapshots = u64::from(retention.last + retention.daily);
     let schedules = vec![Schedule::parse("daily").expect("the schedule is valid")];
-    Op::PolicyCreate { name: name.into(), schedules, jitter_ms: 0, retention, max_snapshots }
+    PolicyCreate { name: name.into(), schedules, jitter_ms: 0, retention, max_snapshots }.into()
 }
 fn attach(volume: VolumeId) -> Op {
-    Op::PolicyAttach { policy: POLICY, volume }
+    PolicyAttach { policy: POLICY, volume }.into()
 }
 fn detach(volume: VolumeId) -> Op {
-    Op::PolicyDetach { policy: POLICY, volume }
+    PolicyDetach { policy: POLICY, volume }.into()
 }
 fn quota(volume: VolumeId, max: u32, manual_only: bool) -> Op {
-    Op::QuotaSet { volume, quota: Some(Quota { max, manual_only }) }
+    QuotaSet { volume, quota: Some(Quota { max, manual_only }) }.into()
 }
 /// Builds the command that takes the policy's snapshot of `volume` for the slot at `slot_ms`.
 fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
     let branch = world.state.volumes()[&volume].branch;
-    let item = SnapshotItem { volume, branch, name: format!("run-{slot_ms}"), id: slot_ms.into() };
-    Op::PolicyRun { policy: POLICY, items: vec![item], slot_ms }
+    let item =
+        SnapshotItem { volume, branch, name: format!("run-{slot_ms}"), id: SnapshotId(slot_ms.into()) };
+    PolicyRun { policy: POLICY, items: vec![item], slot_ms }.into()
 }
 fn no_policy() -> AdminRefusal {
     AdminRefusal::NotFound { noun: ObjectKind::Policy, name: "p1".into() }
@@ -63,13 +65,14 @@ fn policies_are_created_attached_detached_and_deleted() {
         (create("e", keep_last(1001)), "1001"),
         (create(&"e".repeat(113), keep_last(1)), "112 bytes"),
         (
-            Op::PolicyCreate {
+            PolicyCreate {
                 name: "e".into(),
                 schedules: vec![],
                 jitter_ms: 0,
                 retention: keep_last(1),
                 max_snapshots: 1,
-            },
+            }
+            .into(),
             "1 to 8",
         ),
     ] {
@@ -82,12 +85,12 @@ fn policies_are_created_attached_detached_and_deleted() {
     assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done));
     assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done), "duplicate");
     let used = AdminRefusal::PolicyInUse { name: "d".into(), volumes: vec!["v".into()] };
-    assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(used));
+    assert_eq!(world.admin(PolicyDelete { policy: POLICY }), Err(used));
     world.admin(detach(volume)).expect("attached");
     let not_attached = AdminRefusal::PolicyNotAttached { policy: "d".into(), name: "v".into() };
     assert_eq!(world.admin(detach(volume)), Err(not_attached));
-    world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used");
-    assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(no_policy()));
+    world.admin(PolicyDelete { policy: POLICY }).expect("not used");
+    assert_eq!(world.admin(PolicyDelete { policy: POLICY }), Err(no_policy()));
     assert!(matches!(world.admin(attach(VolumeId(9))), Err(AdminRefusal::NotFound { .. })));
 }
 
@@ -121,7 +124,7 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
     let (branch, generation) = before;
     let until_ms = world.at_ms + 2 * DAY + DAY / 2;
     world
-        .admin(Op::SnapshotProtect { branch, generation, name: kept[0].clone(), until_ms, force: None })
+        .admin(SnapshotProtect { branch, generation, name: kept[0].clone(), until_ms, force: None })
         .expect("protection is extended");
     world.admin(clone_op(b, last.1.0, "c", SIZE)).expect("cloned");
     for d in 6..=8 {
@@ -161,9 +164,9 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(ErrorCode::SNAPSHOT_QUOTA));
     // A volume in the trash does not keep a policy in use.
     world.admin(trash_op(volume)).expect("the volume is in the trash");
-    world.admin(Op::PolicyDelete { policy: POLICY }).expect("no volume uses it");
-    world.admin(Op::VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
-    assert!(snapshots::policy_bindings(&world.state).is_empty());
+    world.admin(PolicyDelete { policy: POLICY }).expect("no volume uses it");
+    world.admin(VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
+    assert!(world.state.schedule_runs.is_empty());
     world.state.check();
 }
 
@@ -182,7 +185,7 @@ fn protected_policy_snapshots_count_toward_the_quota() {
         let generation = Generation(generation.0 - 1);
         let until_ms = world.at_ms + 100 * DAY;
         world
-            .admin(Op::SnapshotProtect { branch, generation, name, until_ms, force: None })
+            .admin(SnapshotProtect { branch, generation, name, until_ms, force: None })
             .expect("protection is extended");
     }
     world.admin(quota(volume, 2, false)).expect_err("three protected snapshots exist");
@@ -201,13 +204,13 @@ fn a_slot_runs_again_after_its_seal_is_aborted() {
     let busy = run_slot(&world, volume, slot + DAY);
     assert_eq!(world.admin(busy), err_seal_busy("v"));
     assert_eq!(
-        snapshots::policy_bindings(&world.state)[&(volume, POLICY)].last_slot_ms,
+        world.state.schedule_runs[&(volume, POLICY)].last_slot_ms,
         slot,
         "a refused run does not advance the slot"
     );
-    assert!(world.internal(Op::SealAbort { branch, generation: Generation(1) }));
+    assert!(world.internal(SealAbort { branch, generation: Generation(1) }));
     world.admin(run_slot(&world, volume, slot)).expect("the seal starts again");
-    world.node(Op::Sealed { branch, epoch, generation: Generation(2) });
+    world.node(Sealed { branch, epoch, generation: Generation(2) });
     assert_eq!(world.snapshot_names(volume), [format!("run-{slot}")]);
 }
 
@@ -235,7 +238,7 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     // An attached policy runs even if the quota is used up.
     let op = run_slot(&world, volume, world.at_ms + DAY);
     world.admin(op).expect("sealed at once");
-    world.admin(Op::QuotaSet { volume, quota: None }).expect("the quota is removed");
+    world.admin(QuotaSet { volume, quota: None }).expect("the quota is removed");
     world.snapshot(volume, "b").expect("no quota");
     // The snapshots of a detached policy count as manual.
     world.admin(detach(volume)).expect("attached");
@@ -246,11 +249,8 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     world.admin(quota(volume, 20, false)).expect("the quota is raised");
     world.admin(attach(volume)).expect("the policy fits the quota");
     world.admin(delete_op(volume)).expect("deleted");
-    assert!(
-        snapshots::policy_bindings(&world.state).is_empty()
-            && snapshots::quota(&world.state, volume).is_none()
-    );
-    world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used any more");
+    assert!(world.state.schedule_runs.is_empty() && snapshots::quota(&world.state, volume).is_none());
+    world.admin(PolicyDelete { policy: POLICY }).expect("not used any more");
 }
 
 // The following tests go through the leader service.
@@ -331,7 +331,7 @@ proptest! {
         let (v, b): (VolumeId, BranchId) = world.volume("v", SIZE, &[1, 2, 3]);
         let max_snapshots = schedule::max_retained(&schedules, &retention, world.at_ms).unwrap() - 1;
         let every = schedules[0].clone();
-        world.admin(Op::PolicyCreate { name: "d".into(), schedules, jitter_ms: 0, retention, max_snapshots }).unwrap();
+        world.admin(PolicyCreate { name: "d".into(), schedules, jitter_ms: 0, retention, max_snapshots }).unwrap();
         world.admin(attach(v)).unwrap();
         let mut manual = BTreeSet::new();
         let mut last = 0;
@@ -345,7 +345,7 @@ proptest! {
                 1 => {
                     if let Some(name) = manual.pop_first() {
                         let ((branch, generation), _) = world.state.snapshot_named(v, &name).unwrap();
-                        world.admin(Op::SnapshotDelete { branch, generation, name }).unwrap();
+                        world.admin(SnapshotDelete { branch, generation, name }).unwrap();
                     }
                 }
                 _ => {

@@ -4,27 +4,25 @@
 //! if the snapshot's row is removed.
 //!
 //! Cloning the current contents of a volume takes two commands. `ForkPoint` takes a hidden snapshot, and
-//! `CloneCreate` replaces that snapshot with the parent link.
+//! `VolumeCreate` replaces that snapshot with the parent link.
 //!
 //! A rollback is a clone that takes over the volume. The old branch keeps the snapshots. Its generation is
 //! incremented, so that the contents of its last head are no longer retained.
 //!
 //! See `docs/internals/consistency.md#clones`.
 
-use crate::core::branches::rows::{Class, Phase, Snapshot, SnapshotState};
 use crate::core::branches::seal::commands::{SNAPSHOTS_MAX, SnapshotOwner};
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::{Plan, SnapshotItem};
-use crate::core::commands::dispatch::Decision;
-use crate::core::commands::validate::{check_copies, check_name, check_size, check_volume_name};
-use crate::core::jobs::rows::JobState;
-use crate::core::tables::Key;
-use crate::features::volumes::commands::add_volume;
-use crate::features::{keys, snapshots};
+use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::commands::validate::check_name;
+use crate::core::placement::plan::Plan;
+use crate::features::{keys, projects, snapshots};
 use crate::state::MetaState;
+use crate::stored::{ForkPoint, ForkPointDrop, Phase, Rollback, Snapshot, SnapshotItem, SnapshotState};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1::JobState;
 use std::collections::BTreeMap;
 
 type Point = (BranchId, Generation);
@@ -34,88 +32,61 @@ pub(super) fn hidden_name(id: u128) -> String {
     format!("~{id:032x}")
 }
 
-pub(crate) fn apply_fork_point(
-    state: &mut MetaState,
-    at: u64,
-    volume: VolumeId,
-    (branch, expected): Point,
-    id: u128,
-    name: Option<&String>,
-) -> Decision {
-    if let Some(name) = name {
-        check_name(name)?;
-        snapshots::check_quota(state, volume)?;
+impl Apply for ForkPoint {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Never(self.volume)
     }
-    let item = SnapshotItem { volume, branch, name: name.cloned().unwrap_or_else(|| hidden_name(id)), id };
-    state.check_item(&item)?;
-    if state.branches[&branch].generation != expected {
-        return Err(AdminRefusal::Changed { name: state.volumes[&volume].name.clone() });
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let ForkPoint { volume, branch, generation, id, ref name } = *self;
+        if let Some(name) = name {
+            check_name(name)?;
+            snapshots::check_quota(state, volume)?;
+        }
+        let item =
+            SnapshotItem { volume, branch, name: name.clone().unwrap_or_else(|| hidden_name(id.0)), id };
+        state.check_item(&item)?;
+        if state.branches[&branch].generation != generation {
+            return Err(AdminRefusal::Changed { name: state.volumes[&volume].name.clone() });
+        }
+        let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Operator };
+        state.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
     }
-    let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Operator };
-    state.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
 }
 
 /// Returns the snapshot at `point` if it can be cloned. Hidden snapshots qualify.
-fn sealed_point(state: &MetaState, point: Point) -> Result<&Snapshot, AdminRefusal> {
+pub(crate) fn sealed_point(state: &MetaState, point: Point) -> Result<&Snapshot, AdminRefusal> {
     let full = || state.snapshot_name(point.0, point.1);
     let row = state.snapshots.get(&point).filter(|s| state.volumes.contains_key(&s.volume));
     let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
-    if row.state == SnapshotState::Sealing {
+    if row.state() == SnapshotState::Sealing {
         return Err(AdminRefusal::NotSealed { name: full() });
     }
     state.check_not_frozen(point.0)?;
     Ok(row)
 }
 
-pub(crate) fn apply_clone_create(
-    state: &mut MetaState,
-    at: u64,
-    point: Point,
-    name: &str,
-    size: u64,
-    class: Class,
-    plan: &Plan,
-) -> Decision {
-    check_volume_name(name)?;
-    check_size(size)?;
-    check_copies(class.copies, class.min_in_sync)?;
-    if state.index.volume_names.contains_key(name) {
-        return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.to_owned() });
-    }
-    let source = sealed_point(state, point)?;
-    let level = Level { branch: point.0, generation: point.1, size: source.size };
-    let hidden = source.is_fork_point();
-    let volume = source.volume;
-    let from =
-        if hidden { state.volumes[&volume].name.clone() } else { state.snapshot_name(point.0, point.1) };
-    if size < level.size {
-        return Err(AdminRefusal::CloneSmaller { name: from, size: level.size, to: size });
-    }
-    let geometry = Geometry { size, chunk_shift: state.branches[&point.0].geometry.chunk_shift };
-    state.check_plan(plan, geometry.chunks(), class.copies)?;
-    let placement = state.placement(volume);
-    let (volume, branch) = add_volume(state, at, name, geometry, class, Some(level), plan);
-    state.set_initial_placement(volume, placement);
-    if hidden {
-        // The parent link now retains the generation, so the retention lists do not change.
-        state.remove_snapshot(point.0, point.1);
-    }
-    state.log_event(at, EventKind::VolumeCloned { name: name.to_owned(), from });
-    state.assign_creator(at, branch, plan);
-    Ok(AdminResponse::VolumeCreated { volume })
-}
+impl Apply for ForkPointDrop {
+    type Output = bool;
 
-/// Removes a hidden snapshot that no clone was created from.
-pub(crate) fn apply_fork_point_drop(state: &mut MetaState, branch: BranchId, generation: Generation) -> bool {
-    let row = state.snapshots.get(&(branch, generation));
-    if !row.is_some_and(|s| s.is_fork_point() && s.state == SnapshotState::Sealed) {
-        return false;
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    state.remove_snapshot(branch, generation);
-    state.queue_retention_lists(branch);
-    state.views_changed(branch);
-    state.erase_if_unreferenced(branch);
-    true
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        let ForkPointDrop { branch, generation } = *self;
+        let row = state.snapshots.get(&(branch, generation));
+        if !row.is_some_and(|s| s.is_fork_point() && s.state() == SnapshotState::Sealed) {
+            return false;
+        }
+        state.remove_snapshot(branch, generation);
+        state.queue_retention_lists(branch);
+        state.views_changed(branch);
+        state.erase_if_unreferenced(branch);
+        true
+    }
 }
 
 /// Checks that the volume still points at branch `expected` and can be rolled back to `point` now.
@@ -138,7 +109,7 @@ pub fn check_rollback(
     state.check_not_frozen(expected)?;
     let branch = &state.branches[&expected];
     state.check_replaceable(expected)?;
-    if branch.phase != Phase::Ready {
+    if branch.phase() != Phase::Ready {
         return Err(AdminRefusal::NotReady { name: name() });
     }
     if branch.sealing.is_some() {
@@ -160,7 +131,7 @@ pub(crate) fn check_safety(
 ) -> Result<(), AdminRefusal> {
     let Some(generation) = safety else { return Ok(()) };
     let epoch = state.branches.get(&expected).map(|b| b.epoch);
-    let row = state.snapshots.get(&(expected, generation)).filter(|s| s.state == SnapshotState::Sealed);
+    let row = state.snapshots.get(&(expected, generation)).filter(|s| s.state() == SnapshotState::Sealed);
     if row.is_some_and(|s| Some(s.sealed_in) == epoch) {
         return Ok(());
     }
@@ -176,11 +147,30 @@ pub(crate) fn check_rollback_plan(
 ) -> Result<Geometry, AdminRefusal> {
     let row = &state.branches[&old];
     let geometry = Geometry { size: state.snapshots[&point].size, chunk_shift: row.geometry.chunk_shift };
-    state.check_plan(plan, geometry.chunks(), row.class.copies)?;
+    state.check_plan(plan, geometry.chunks(), row.class.copies())?;
     state.check_plan_in(plan, &state.placement(row.volume))?;
     Ok(geometry)
 }
 
+impl Apply for Rollback {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Never(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let point = (self.branch, self.generation);
+        // The volume may have been shrunk since the snapshot.
+        if let Some(snapshot) = state.snapshots.get(&point) {
+            projects::check_growth(state, self.volume, snapshot.size)?;
+        }
+        check_safety(state, self.volume, self.current_branch, self.safety)?;
+        apply_rollback(state, at, self.volume, self.current_branch, point, &self.plan)
+    }
+}
+
+/// Replaces the branch `old` by a clone of `point`. The caller has checked the quotas and the safety snapshot.
 pub(crate) fn apply_rollback(
     state: &mut MetaState,
     at: u64,
@@ -197,7 +187,6 @@ pub(crate) fn apply_rollback(
     let new = state.add_branch(at, volume, geometry, class, Some(level), plan);
     state.bind_key(new, key);
     state.volumes.get_mut(&volume).expect("checked above").branch = new;
-    state.mark_dirty(Key::Volume(volume));
     state.end_job(at, old, JobState::Aborted);
     retire_branch(state, old);
     state.restart_age(volume);

@@ -9,20 +9,26 @@
 pub(super) mod calls;
 pub(super) mod commands;
 
-use crate::core::branches::rows::{Class, SnapshotState};
 use crate::core::calls::call::{Call, Result};
 use crate::core::calls::ids::{ProposalKey, Token};
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::commands::answer::Response;
-use crate::core::commands::command::{Op, Plan, RewindItem, SnapshotItem};
+use crate::core::commands::op::Op;
 use crate::core::commands::validate::{check_copies, check_size};
+use crate::core::placement::plan::Plan;
 use crate::core::placement::pools::speed::Destination;
-use crate::features::projects::{self, Config, Contents};
+use crate::features::projects::{self, Config};
 use crate::features::rewind::{find_points, find_source};
 use crate::features::snapshots;
 use crate::features::volumes::clone::commands::{check_rollback, hidden_name};
 use crate::registry::Context;
-use proto::{BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, Span, Time, VolumeId};
+use crate::stored::{
+    Class, ForkPoint, ForkPointDrop, Rewind, RewindItem, Rollback, SnapshotItem, SnapshotState, ViewId,
+    VolumeCreate,
+};
+use proto::{
+    BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, SnapshotId, Span, Time, VolumeId,
+};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::SnapshotName;
 use std::collections::{BTreeMap, VecDeque};
@@ -148,7 +154,7 @@ impl CloneTracker {
             self.unused.insert((branch, generation), now + DROP_RETRY);
             cx.core.propose_internal(
                 ProposalKey::UnusedForkPoint(branch, generation),
-                Op::ForkPointDrop { branch, generation },
+                ForkPointDrop { branch, generation }.into(),
             );
         }
     }
@@ -194,12 +200,12 @@ impl Attempt {
         };
         let size = clone.size.unwrap_or(state.snapshots()[&(branch, generation)].size);
         check_size(size)?;
-        check_copies(resolved.class.copies, resolved.class.min_in_sync)?;
+        check_copies(resolved.class.copies(), resolved.class.min_in_sync())?;
         let geometry = Geometry { size, chunk_shift: state.branches()[&branch].geometry.chunk_shift };
-        let destination = state.new_destination(name, &resolved);
+        let destination = state.new_destination(name, &resolved.placement, &resolved.entry.local);
         let plan = plan_like(cx, branch, resolved.class, geometry, clone.prefer, &destination)?;
-        let contents = Contents::Clone { branch, generation };
-        Ok(Some(projects::creation(state, name.clone(), size, contents, plan, resolved)))
+        let parent = Some(ViewId { branch, generation });
+        Ok(Some(VolumeCreate { parent, ..resolved.into_command(name.clone(), geometry, plan) }.into()))
     }
 
     fn rollback_command(
@@ -233,7 +239,7 @@ impl Attempt {
         }
         let plan = plan_rollback(cx, volume, point)?;
         let (branch, generation) = point;
-        Ok(Some(Op::Rollback { volume, current_branch, branch, generation, plan, safety }))
+        Ok(Some(Rollback { volume, current_branch, branch, generation, plan, safety }.into()))
     }
 
     /// Returns the rewind command, or `None` while the request waits for a safety snapshot. No guest is writing, so these
@@ -277,9 +283,10 @@ impl Attempt {
         }
         let mut items = Vec::new();
         for ((volume, point), safety) in points.into_iter().zip(safeties) {
-            items.push(RewindItem { volume, safety, point, plan: plan_rollback(cx, volume, point)? });
+            let plan = plan_rollback(cx, volume, point)?;
+            items.push(RewindItem { volume, safety: safety.into(), point: point.into(), plan });
         }
-        Ok(Some(Op::Rewind { items }))
+        Ok(Some(Rewind { items }.into()))
     }
 
     /// Proposes the snapshot that the request needs, if that has not been done, and returns its progress.
@@ -294,11 +301,11 @@ impl Attempt {
         let row = &state.volumes()[&volume];
         let branch = row.branch;
         let shown = name.clone().unwrap_or_else(|| hidden_name(id));
-        let item = SnapshotItem { volume, branch, name: shown, id };
+        let item = SnapshotItem { volume, branch, name: shown, id: SnapshotId(id) };
         let late = cx.core.now >= self.since + SNAPSHOT_TIMEOUT;
         let aborted = || AdminRefusal::SealAborted { names: vec![row.name.clone()] };
-        if let Some((point, s)) = state.snapshot_named(volume, &item.name).filter(|(_, s)| s.id == id) {
-            return match s.state {
+        if let Some((point, s)) = state.snapshot_named(volume, &item.name).filter(|(_, s)| s.id == item.id) {
+            return match s.state() {
                 SnapshotState::Sealed => Ok(Progress::Ready(point)),
                 SnapshotState::Sealing if late => Err(aborted()),
                 SnapshotState::Sealing => Ok(Progress::Wait),
@@ -319,7 +326,7 @@ impl Attempt {
             checked => checked?,
         }
         let generation = state.branches()[&branch].generation;
-        let op = Op::ForkPoint { volume, branch, generation, id, name };
+        let op = Op::from(ForkPoint { volume, branch, generation, id: item.id, name });
         if self.is_dry_run {
             cx.core.assume(self.token, op);
         } else if cx.core.awaits_freeze(state, volume) {
@@ -357,13 +364,13 @@ fn plan_like(
 ) -> Result<Plan> {
     let state = cx.state;
     let drives = |c: proto::Configuration| -> Vec<DriveId> {
-        let missing = usize::from(class.copies).saturating_sub(c.in_sync_count());
+        let missing = usize::from(class.copies()).saturating_sub(c.in_sync_count());
         let stale = c.members.iter().filter(|m| !m.in_sync()).take(missing);
         c.in_sync().chain(stale).map(|m| m.location.drive).collect()
     };
     let runs = state.chunks(parent).into_iter().flat_map(|chunks| chunks.runs());
     let like = Vec::from_iter(runs.map(|run| (drives(run.first), run.chunks)));
     cx.core.place_new(state, class, geometry.chunks(), destination, |placer| {
-        placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
+        placer.plan_like(class.copies(), geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
     })
 }

@@ -17,8 +17,6 @@
 mod choice;
 
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
-use crate::core::membership::rows::Fill;
 use crate::features::projects;
 use crate::features::rewind::histories_on;
 use crate::features::volumes::eviction::choice::{Need, oldest_points};
@@ -26,11 +24,13 @@ use crate::features::volumes::space::SpaceMeasurements;
 use crate::features::volumes::space::gain::Gain;
 use crate::features::volumes::trash::commands::evictable_trash;
 use crate::registry::{Context, View};
+use crate::stored::{HistoryDrop, TrashEvict, ViewId};
 use errors::health_codes;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::text::{abbreviate, count};
 use proto::{BranchId, DriveId, Epoch, Generation, LogIndex, Span, Time, VolumeId};
 use schedule::calendar::HOUR;
+use schema::rows::Fill;
 use schema::v1::{Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,15 +126,14 @@ impl Shortages {
             Relief::Impossible => return MetaResponse::Refused(MetaRefusal::NoSpace),
             Relief::Wait => return MetaResponse::Ok,
             Relief::DropPoints(drive, volume, points) => {
-                cx.core
-                    .propose_internal(ProposalKey::Evict, Op::HistoryDrop { points, for_drive: Some(drive) });
+                propose_cut(cx, drive, points);
                 for shortage in self.drives.values_mut() {
                     shortage.last_cut =
                         Some(Cut { volume, count: shortage.cuts_of(volume) + 1, at: cx.core.now });
                 }
             }
             Relief::Evict(trashed, volume, drive) => {
-                cx.core.propose_internal(ProposalKey::Evict, Op::TrashEvict { volume, trashed, drive });
+                cx.core.propose_internal(ProposalKey::Evict, TrashEvict { volume, trashed, drive }.into());
             }
         }
         // The other replicas of the same data are freed too, so all drives get time for that.
@@ -259,7 +258,7 @@ impl Shortages {
         self.resting.retain(|_, until| now < *until);
         for (&drive, row) in state.drives() {
             let is_critical =
-                row.fill.is_some_and(|(fill, _)| fill >= Fill::Critical) && !state.drive_down(drive);
+                row.fill.is_some_and(|fill| fill.level() >= Fill::Critical) && !state.drive_down(drive);
             if is_critical && !self.resting.contains_key(&drive) {
                 self.relieve_critical(cx, spaces, drive);
             }
@@ -289,8 +288,7 @@ impl Shortages {
         match need.next_history(&histories, None) {
             Some(volume) if need.is_met_by(&histories, &[]) => {
                 let points = oldest_points(state, volume, 0, spared_from_ms);
-                cx.core
-                    .propose_internal(ProposalKey::Evict, Op::HistoryDrop { points, for_drive: Some(drive) });
+                propose_cut(cx, drive, points);
                 // The cut frees space on all drives of the volume.
                 for (other, _) in state.branches_of(volume).flat_map(|branch| state.drives_of(branch)) {
                     spaces.forget_gains(other);
@@ -303,6 +301,11 @@ impl Shortages {
             }
         }
     }
+}
+
+fn propose_cut(cx: &mut Context, drive: DriveId, points: Vec<(BranchId, Generation)>) {
+    let points = points.into_iter().map(ViewId::from).collect();
+    cx.core.propose_internal(ProposalKey::Evict, HistoryDrop { points, for_drive: Some(drive) }.into());
 }
 
 fn belongs_to_job(cx: &Context, volume: VolumeId, drives: &[DriveId]) -> bool {

@@ -16,9 +16,9 @@
 
 pub(super) mod gain;
 
-use crate::core::branches::rows::Branch;
 use crate::registry::Context;
 use crate::state::MetaState;
+use crate::stored::Branch;
 use proto::control::WatchUpdate;
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
@@ -403,7 +403,7 @@ fn view_space(
     key: (BranchId, Generation),
     usage: ViewUsage,
 ) -> v1::SnapshotSpace {
-    let named = state.snapshots().get(&key).filter(|s| !s.hidden);
+    let named = state.snapshots().get(&key).filter(|s| !s.is_hidden());
     let clones = state.clones_of(key);
     let of_volume = |b: &BranchId| state.branches().get(b).is_some_and(|b| b.volume == volume);
     let rollback_base = state.index().forks.get(&key).is_some_and(|forks| forks.iter().any(of_volume));

@@ -4,19 +4,23 @@
 //! property test checks that a branch or generation is retained exactly as long as another branch reads from
 //! it.
 
-use crate::core::commands::command::{Plan, SnapshotItem};
-use crate::features::snapshots::rows::Quota;
+use crate::core::placement::plan::Plan;
+use crate::stored::{
+    Assign, Attach, Detach, ForkPoint, ForkPointDrop, Phase, Quota, QuotaSet, Rollback, SealAbort,
+    SnapshotCreate, SnapshotDelete, SnapshotItem, SnapshotState, VolumeCreate, VolumeDelete, VolumePurge,
+    VolumeResize, VolumeRestore, VolumeTrash,
+};
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::requests::{
     accept_loss_request, clone_request, drain_drive_request, rollback_request, safe_rollback_request,
     snapshot_request,
 };
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, Class, Op, Phase, Response, ServiceEvent, SnapshotState};
+use crate::{AdminRefusal, Op, Response, ServiceEvent};
 use errors::ErrorCode;
 use proptest::prelude::*;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
-use proto::{BranchId, DriveId, Epoch, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
+use proto::{BranchId, DriveId, Epoch, Generation, Level, NodeId, ProcessNumber, SnapshotId, Span, VolumeId};
 use schema::refusal::ObjectKind;
 use schema::rpc;
 use schema::v1::WaitFor;
@@ -26,7 +30,7 @@ const SIZE: u64 = 40 * MIB;
 
 /// Builds a command that seals generation `head` to fork from it. Without a `name` the snapshot is hidden.
 fn fork_point(volume: VolumeId, branch: BranchId, head: u32, id: u128, name: Option<String>) -> Op {
-    Op::ForkPoint { volume, branch, generation: g(head), id, name }
+    ForkPoint { volume, branch, generation: g(head), id: SnapshotId(id), name }.into()
 }
 
 /// Runs a maintenance session that creates any pending replicas of `branch` and then detaches.
@@ -36,8 +40,8 @@ fn run_maintenance(world: &mut World, branch: BranchId, clean: bool) {
     if let Some(placement) = a.placement {
         world.node(created_op(branch, epoch, placement));
     }
-    world.internal(Op::Assign { branch, epoch, node: None });
-    assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaResponse::Ok);
+    world.internal(Assign { branch, epoch, node: None });
+    assert_eq!(world.node(Detach { branch, epoch, clean }), MetaResponse::Ok);
 }
 
 fn names(all: &[&str]) -> Vec<String> {
@@ -53,11 +57,11 @@ fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
         panic!("refused")
     };
     let (clone_id, fork) = world.lookup("c");
-    assert_eq!(created, AdminResponse::VolumeCreated { volume: clone_id });
+    assert_eq!(created, volume_created(clone_id));
     assert_eq!(world.pending_lists(), vec![], "the retained generations are unchanged");
     let row = &world.state.branches()[&fork];
     let level = Level { branch, generation: g(1), size: SIZE };
-    assert_eq!((row.parent, row.parent_linked, row.phase), (Some(level), true, Phase::Creating));
+    assert_eq!((row.parent, row.parent_linked, row.phase()), (Some(level), true, Phase::Creating));
     assert_eq!((row.geometry.size, row.geometry.chunk_shift), (64 * MIB, 24));
     // A retry with the same request id gets the same response. Without the id, the name is taken.
     assert_eq!(world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)), Response::Admin(Ok(created)));
@@ -85,9 +89,8 @@ fn invalid_clone_requests_are_refused() {
     assert!(matches!(world.admin(clone_op(branch, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
     assert!(matches!(world.admin(clone_op(branch, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
     assert_eq!(world.admin(clone_op(branch, 1, "v", SIZE)), err_exists(ObjectKind::Volume, "v"));
-    let class = Class::default();
     let few = Plan { groups: vec![vec![drive_of(1), drive_of(2)]], chunks: vec![0; 3] };
-    let op = Op::CloneCreate { branch, generation: g(1), name: "c".into(), size: SIZE, class, plan: few };
+    let op = VolumeCreate { plan: few, ..clone_op(branch, 1, "c", SIZE) };
     assert_eq!(world.admin(op), Err(AdminRefusal::PlacementOutdated));
     // A snapshot that is still being sealed cannot be cloned.
     world.guest(branch, 1);
@@ -97,7 +100,7 @@ fn invalid_clone_requests_are_refused() {
         Err(AdminRefusal::NotSealed { name: "v@s".into() })
     );
     // A delayed command finds that the snapshot was deleted.
-    world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "a".into() }).expect("no clones");
+    world.admin(SnapshotDelete { branch, generation: g(1), name: "a".into() }).expect("no clones");
     assert_eq!(world.admin(clone_op(branch, 1, "c", SIZE)), not_found("b1@g1"));
     assert_eq!(world.state.volumes().len(), 1);
 }
@@ -108,7 +111,7 @@ fn a_clone_blocks_deletion_of_its_snapshot_and_source_volume() {
     world.snapshot(volume, "a").expect("sealed at once");
     world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
     let (clone_id, fork) = world.lookup("c");
-    let snapshot = Op::SnapshotDelete { branch, generation: g(1), name: "a".into() };
+    let snapshot = SnapshotDelete { branch, generation: g(1), name: "a".into() };
     let clones = AdminRefusal::HasClones { name: "v@a".into(), clones: names(&["c"]) };
     assert_eq!(world.admin(snapshot.clone()), Err(clones));
     assert_eq!(
@@ -137,7 +140,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     assert_eq!((world.retained(branch), world.state.snapshots_of(volume).count()), (vec![1], 0));
     // An operator cannot delete a hidden snapshot.
     let name = world.state.snapshots()[&(branch, g(1))].name.clone();
-    let command = Op::SnapshotDelete { branch, generation: g(1), name: name.clone() };
+    let command = SnapshotDelete { branch, generation: g(1), name: name.clone() };
     let not_found = AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name };
     assert_eq!(world.admin(command), Err(not_found));
     world.ack_lists();
@@ -148,7 +151,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
         (vec![1], vec![]),
         "the clone retains the generation"
     );
-    let drop = |n| Op::ForkPointDrop { branch, generation: g(n) };
+    let drop = |n| ForkPointDrop { branch, generation: g(n) };
     assert!(!world.internal(drop(1)), "delayed command");
     assert_eq!(world.admin(point(1, 3)), err_changed("v"), "delayed command");
     let clones = AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) };
@@ -176,7 +179,7 @@ fn a_delayed_duplicate_does_not_recreate_a_safety_snapshot() {
     world.admin(command(1)).expect("sealed at once");
     assert_eq!(world.snapshot_names(volume), ["before"]);
     assert!(matches!(world.admin(command(2)), Err(AdminRefusal::Exists { .. })));
-    world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "before".into() }).expect("no clones");
+    world.admin(SnapshotDelete { branch, generation: g(1), name: "before".into() }).expect("no clones");
     assert_eq!(world.admin(command(1)), err_changed("v"), "delayed command");
     assert!(world.state.snapshots().is_empty());
     let bad = fork_point(volume, branch, 2, 3, Some("~".into()));
@@ -188,7 +191,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     world.snapshot(volume, "newer").expect("sealed at once");
-    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
+    let grown = VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
     world.admin(grown).expect("grows");
     run_maintenance(&mut world, branch, true);
     let epoch = world.guest(branch, 2).epoch;
@@ -199,7 +202,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     assert_ne!(new, branch);
     let row = &world.state.branches()[&new];
     let level = Level { branch, generation: g(1), size: SIZE };
-    assert_eq!((row.parent, row.phase, row.geometry.size), (Some(level), Phase::Creating, SIZE));
+    assert_eq!((row.parent, row.phase(), row.geometry.size), (Some(level), Phase::Creating, SIZE));
     let old = &world.state.branches()[&branch];
     assert_eq!((old.generation, old.unsealed), (g(4), g(4)), "the old head is not retained");
     let list = world.state.retention_list(branch, drive_of(1)).expect("the object exists");
@@ -209,7 +212,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     let refused = MetaResponse::Refused(MetaRefusal::NoSuchVolume);
     assert_eq!(world.attach(branch, 2, SessionKind::Guest), refused);
     run_maintenance(&mut world, new, true);
-    let by_name = Op::Attach {
+    let by_name = Attach {
         volume: VolumeRef::Name("v".into()),
         node: NodeId(3),
         process: ProcessNumber(1),
@@ -227,8 +230,8 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
         Err(AdminRefusal::InUse { node: NodeId(3), .. })
     ));
     // The snapshot that the volume was rolled back to can be deleted, but its generation is retained.
-    world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "a".into() }).expect("no clones");
-    world.admin(Op::SnapshotDelete { branch, generation: g(2), name: "newer".into() }).expect("no clones");
+    world.admin(SnapshotDelete { branch, generation: g(1), name: "a".into() }).expect("no clones");
+    world.admin(SnapshotDelete { branch, generation: g(2), name: "newer".into() }).expect("no clones");
     assert_eq!(world.retained(branch), [1]);
     world.detach(new, a.epoch);
     world.admin(delete_op(volume)).expect("all branches are deleted");
@@ -259,17 +262,15 @@ fn invalid_rollback_requests_are_refused() {
     );
     assert_eq!(world.admin(rollback_op(volume, other_branch, branch, 1)), err_changed("v"));
     let mut outdated = rollback_op(volume, branch, branch, 1);
-    if let Op::Rollback { plan, .. } = &mut outdated {
-        plan.chunks.pop();
-    }
+    outdated.plan.chunks.pop();
     assert_eq!(world.admin(outdated), Err(AdminRefusal::PlacementOutdated));
     let epoch = world.guest(branch, 1).epoch;
     assert!(matches!(world.admin(rollback_op(volume, branch, branch, 1)), Err(AdminRefusal::InUse { .. })));
-    world.node(Op::Detach { branch, epoch, clean: false });
+    world.node(Detach { branch, epoch, clean: false });
     world.snapshot(volume, "s").expect("the seal starts");
     assert_eq!(world.admin(rollback_op(volume, branch, branch, 1)), err_seal_busy("v"));
-    assert!(world.internal(Op::SealAbort { branch, generation: g(3) }));
-    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
+    assert!(world.internal(SealAbort { branch, generation: g(3) }));
+    let grown = VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
     world.admin(grown).expect("grows");
     assert_eq!(world.admin(rollback_op(volume, branch, branch, 1)), err_not_ready("v"));
     assert_eq!(world.state.volumes()[&volume].branch, branch);
@@ -280,7 +281,7 @@ fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     let epoch = world.guest(branch, 1).epoch;
-    world.node(Op::Detach { branch, epoch, clean: false });
+    world.node(Detach { branch, epoch, clean: false });
     // The rollback fences a running maintenance session.
     let epoch = world.maintenance(branch, 1).epoch;
     world.admin(rollback_op(volume, branch, branch, 1)).expect("rolled back");
@@ -358,7 +359,7 @@ fn an_unused_fork_point_is_dropped_after_a_minute() {
     fleet.event(ServiceEvent::BecameLeader);
     fleet.run(Span::secs(20));
     let point = fleet.state.snapshots().values().next().expect("the object exists");
-    assert!(point.hidden && point.state == SnapshotState::Sealed);
+    assert!(point.is_hidden() && point.state() == SnapshotState::Sealed);
     // A retry of the request reuses the fork point.
     let token = fleet.begin(900, clone_request(None, "c"));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
@@ -406,7 +407,7 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     }
     let token = fleet.begin(0xabcd << 112, safe_rollback_request("v", "a"));
     fleet.run(Span::secs(10));
-    assert_eq!(fleet.admin_responses[&token], Some(DONE));
+    assert_eq!(fleet.admin_responses[&token], Some(done()));
     let (volume, row) = fleet.state.volume_named("v").expect("the object exists");
     let new = row.branch;
     assert_ne!(new, branch);
@@ -443,48 +444,49 @@ fn random_op(world: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
     let volume = pick(s.volumes().iter().map(|(v, r)| (*v, r.branch)).collect(), n[0]);
     let point = pick(s.snapshots().iter().map(|(k, r)| (*k, r.clone())).collect(), n[1]);
     Some(match kind {
-        0 => world.create_op(&format!("v{}", n[2] % 6), SIZE, &[1, 2, 3]),
+        0 => world.create_op(&format!("v{}", n[2] % 6), SIZE, &[1, 2, 3]).into(),
         1..=4 => {
             let (volume, branch) = volume?;
             let name = format!("s{}", n[2] % 9);
-            let items = vec![SnapshotItem { volume, branch, name, id: 1 }];
-            Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
+            let items = vec![SnapshotItem { volume, branch, name, id: SnapshotId(1) }];
+            SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }.into()
         }
         5..=8 => {
             let ((branch, generation), _) = point?;
-            clone_op(branch, generation.0, &format!("v{}", n[2] % 6), SIZE)
+            clone_op(branch, generation.0, &format!("v{}", n[2] % 6), SIZE).into()
         }
         9 => {
             let (volume, branch) = volume?;
             let name = n[2].is_multiple_of(3).then(|| format!("s{}", n[2] % 9));
             fork_point(volume, branch, s.branches()[&branch].generation.0, n[2].into(), name)
         }
-        10 => Op::ForkPointDrop { branch: point.as_ref()?.0.0, generation: point?.0.1 },
+        10 => ForkPointDrop { branch: point.as_ref()?.0.0, generation: point?.0.1 }.into(),
         11..=14 => {
             // Usually roll back to one of the volume's own snapshots.
             let ((branch, generation), row) = point?;
             let own = (row.volume, s.volumes().get(&row.volume)?.branch);
             let (volume, seen) = if n[2].is_multiple_of(8) { volume? } else { own };
-            rollback_op(volume, seen, branch, generation.0)
+            rollback_op(volume, seen, branch, generation.0).into()
         }
         15..=17 => {
             let ((branch, generation), row) = point?;
-            Op::SnapshotDelete { branch, generation, name: row.name }
+            SnapshotDelete { branch, generation, name: row.name }.into()
         }
-        18 => Op::VolumeDelete { volume: volume?.0, force: Some("test".into()), with_snapshots: true },
+        18 => VolumeDelete { volume: volume?.0, force: Some("test".into()), with_snapshots: true }.into(),
         19 | 20 => {
             let volume = volume?.0;
             let force = Some("test".into());
-            Op::VolumeTrash { volume, force, with_snapshots: true, allow_clones: !n[2].is_multiple_of(3) }
+            VolumeTrash { volume, force, with_snapshots: true, allow_clones: !n[2].is_multiple_of(3) }.into()
         }
         21 => {
             let volume = pick(s.trash().keys().copied().collect(), n[0])?;
-            Op::VolumeRestore { volume, name: format!("v{}", n[2] % 6) }
+            VolumeRestore { volume, name: format!("v{}", n[2] % 6) }.into()
         }
-        _ => Op::VolumePurge {
+        _ => VolumePurge {
             volume: pick(s.trash().keys().copied().collect(), n[0])?,
             early: !n[2].is_multiple_of(3),
-        },
+        }
+        .into(),
     })
 }
 
@@ -523,16 +525,16 @@ proptest! {
         // Dropping hidden snapshots and deleting all volumes must make progress in each round, clones first.
         while !world.state.branches().is_empty() {
             let before = world.state.branches().len() + world.state.snapshots().len();
-            let hidden: Vec<_> = world.state.snapshots().iter().filter(|(_, s)| s.hidden).map(|(k, _)| *k).collect();
+            let hidden: Vec<_> = world.state.snapshots().iter().filter(|(_, s)| s.is_hidden()).map(|(k, _)| *k).collect();
             for (branch, generation) in hidden {
-                world.internal(Op::ForkPointDrop { branch, generation });
+                world.internal(ForkPointDrop { branch, generation });
             }
             let volumes: Vec<VolumeId> = world.state.volumes().keys().copied().collect();
             for volume in volumes {
                 world.apply(None, delete_op(volume));
             }
             for volume in world.state.trash().keys().copied().collect::<Vec<_>>() {
-                world.apply(None, Op::VolumePurge { volume, early: true });
+                world.apply(None, VolumePurge { volume, early: true });
             }
             prop_assert!(world.state.branches().len() + world.state.snapshots().len() < before, "deletion makes no progress");
         }
@@ -548,7 +550,7 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
     world.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).expect("sealed at once");
     let with = |safety| {
         let plan = plan_on([1, 2, 3], 3);
-        Op::Rollback { volume: v, current_branch: b, branch: b, generation: g(1), plan, safety }
+        Rollback { volume: v, current_branch: b, branch: b, generation: g(1), plan, safety }
     };
     let changed = err_changed("v");
     assert_eq!(world.admin(with(Some(g(3)))), changed, "the safety snapshot does not exist");
@@ -564,7 +566,7 @@ fn a_safety_snapshot_counts_toward_the_quota() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     let quota = Some(Quota { max: 1, manual_only: false });
-    world.admin(Op::QuotaSet { volume, quota }).expect("the existing snapshot fits");
+    world.admin(QuotaSet { volume, quota }).expect("the existing snapshot fits");
     let refused = world.admin(fork_point(volume, branch, 2, 9, Some("before-rollback".into()))).unwrap_err();
     assert_eq!(refused.code(), ErrorCode::SNAPSHOT_QUOTA);
     world.admin(fork_point(volume, branch, 2, 10, None)).expect("a hidden fork point is exempt");
@@ -615,7 +617,7 @@ fn accepting_a_loss_covers_all_branches_of_the_volume() {
     assert_ne!(fleet.state.volume_named("v").expect("the object exists").1.branch, old);
     assert_eq!(
         (accept(&mut fleet, "v"), accepted(&fleet)),
-        (DONE, true),
+        (done(), true),
         "the old branch holds v's snapshot"
     );
 }

@@ -1,16 +1,18 @@
 //! Consolidation jobs: which hidden layers they may copy, and the leader's limits on them.
 
-use crate::core::branches::rows::PolicyId;
-use crate::core::commands::command::SnapshotItem;
-use crate::core::jobs::rows::JobKind;
+use crate::Op;
+use crate::stored::branch_job::BranchWork;
+use crate::stored::{
+    Consolidate, Consolidation, DetachParent, Flatten, JobCancel, PolicyAttach, PolicyCreate, PolicyRun,
+    SnapshotDelete, SnapshotItem,
+};
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{delete_snapshot_request, rollback_request, snapshot_request};
 use crate::testing::*;
-use crate::{JobState, Op};
 use proto::control::{JobBlocker, MetaRefusal, MetaRequest, MetaResponse};
-use proto::{BranchId, JobId, Level, NodeId, Span, VolumeId};
+use proto::{BranchId, JobId, Level, NodeId, ScheduleId, SnapshotId, Span, VolumeId};
 use schedule::{Retention, Schedule};
-use schema::v1::WaitFor;
+use schema::v1::{JobState, WaitFor};
 
 const SIZE: u64 = 40 * MIB;
 
@@ -30,7 +32,7 @@ fn rolled_back() -> (World, VolumeId, BranchId, BranchId) {
 }
 
 fn delete(world: &mut World, branch: BranchId, n: u32) {
-    let op = Op::SnapshotDelete { branch, generation: g(n), name: format!("s{n}") };
+    let op = SnapshotDelete { branch, generation: g(n), name: format!("s{n}") };
     world.admin(op).expect("no clone uses the snapshot");
 }
 
@@ -41,10 +43,10 @@ fn only_data_that_nothing_else_reads_is_consolidated() {
     assert_eq!(world.state.due_consolidation(new), None, "a newer snapshot shares the data");
     delete(&mut world, old, 3);
     let onto = Some(Level { branch: old, generation: g(1), size: SIZE });
-    assert_eq!(world.state.due_consolidation(new), Some(JobKind::Consolidate { onto }));
-    assert!(world.internal(Op::Consolidate { branch: new }));
+    assert_eq!(world.state.due_consolidation(new), Some(BranchWork::Consolidate(Consolidation { onto })));
+    assert!(world.internal(Consolidate { branch: new }));
     let epoch = world.guest(new, 1).epoch;
-    world.node(Op::DetachParent { branch: new, epoch, job: JobId(1) });
+    world.node(DetachParent { branch: new, epoch, job: JobId(1) });
     assert_eq!((world.state.branches()[&new].parent_link(), world.retained(old)), (onto, vec![1]));
     assert_eq!(world.state.due_consolidation(new), None, "the parent is a snapshot");
 }
@@ -53,14 +55,14 @@ fn only_data_that_nothing_else_reads_is_consolidated() {
 fn a_consolidation_restarts_if_its_target_is_deleted() {
     let (mut world, _, old, new) = rolled_back();
     [2, 3].into_iter().for_each(|n| delete(&mut world, old, n));
-    world.internal(Op::Consolidate { branch: new });
+    world.internal(Consolidate { branch: new });
     delete(&mut world, old, 1);
     let epoch = world.guest(new, 1).epoch;
-    world.node(Op::DetachParent { branch: new, epoch, job: JobId(1) });
+    world.node(DetachParent { branch: new, epoch, job: JobId(1) });
     assert_eq!(world.retained(old), [2], "the link is unchanged");
-    world.internal(Op::Consolidate { branch: new });
-    assert_eq!(world.state.jobs()[&JobId(1)].state, JobState::Aborted);
-    world.node(Op::DetachParent { branch: new, epoch, job: JobId(2) });
+    world.internal(Consolidate { branch: new });
+    assert_eq!(world.state.jobs()[&JobId(1)].state(), JobState::Aborted);
+    world.node(DetachParent { branch: new, epoch, job: JobId(2) });
     assert_eq!(world.state.branches().keys().collect::<Vec<_>>(), [&new]);
 }
 
@@ -68,13 +70,13 @@ fn a_consolidation_restarts_if_its_target_is_deleted() {
 fn only_snapshots_that_expire_let_a_consolidation_start() {
     let (mut world, volume, old, new) = rolled_back();
     (1..=3).for_each(|n| delete(&mut world, old, n));
-    let policy = PolicyId(1);
+    let policy = ScheduleId(1);
     let schedules = vec![Schedule::parse("daily").expect("valid")];
     let retention = Retention { last: 2, ..Retention::default() };
-    let create = Op::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention, max_snapshots: 2 };
-    let item = SnapshotItem { volume, branch: new, name: "auto".into(), id: 9 };
-    let run = Op::PolicyRun { policy, items: vec![item], slot_ms: world.at_ms + 86_400_000 };
-    for op in [create, Op::PolicyAttach { policy, volume }, run] {
+    let create = PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention, max_snapshots: 2 };
+    let item = SnapshotItem { volume, branch: new, name: "auto".into(), id: SnapshotId(9) };
+    let run = PolicyRun { policy, items: vec![item], slot_ms: world.at_ms + 86_400_000 };
+    for op in [Op::from(create), PolicyAttach { policy, volume }.into(), run.into()] {
         world.admin(op).expect("accepted");
     }
     assert!(world.retained(new) == [1] && world.state.due_consolidation(new).is_some());
@@ -86,12 +88,12 @@ fn only_snapshots_that_expire_let_a_consolidation_start() {
 fn an_operator_can_cancel_a_consolidation_or_flatten_instead() {
     let (mut world, volume, old, new) = rolled_back();
     (1..=3).for_each(|n| delete(&mut world, old, n));
-    world.internal(Op::Consolidate { branch: new });
-    world.admin(Op::Flatten { volume, branch: new }).expect("the flatten replaces the job");
-    world.admin(Op::JobCancel { job: JobId(2) }).expect("the flatten is running");
-    assert!(world.internal(Op::Consolidate { branch: new }));
-    world.admin(Op::JobCancel { job: JobId(3) }).expect("the consolidation is running");
-    assert!(!world.internal(Op::Consolidate { branch: new }));
+    world.internal(Consolidate { branch: new });
+    world.admin(Flatten { volume, branch: new }).expect("the flatten replaces the job");
+    world.admin(JobCancel { job: JobId(2) }).expect("the flatten is running");
+    assert!(world.internal(Consolidate { branch: new }));
+    world.admin(JobCancel { job: JobId(3) }).expect("the consolidation is running");
+    assert!(!world.internal(Consolidate { branch: new }));
 }
 
 /// Returns a fleet with `count` volumes that have a hidden layer each, and whose jobs report `blocker`.

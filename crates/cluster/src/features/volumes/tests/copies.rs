@@ -1,11 +1,12 @@
 //! Provisioning while a node is down, volumes with two copies, and `volume set`.
 
+use crate::stored::{Class, ClassChange};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     clone_request, copies_request, create_request, drain_node_request, min_in_sync_request, resize_request,
     safe_rollback_request, snapshot_request,
 };
-use crate::{AdminRefusal, AdminResponse, Class, ClassChange, Request};
+use crate::{AdminRefusal, AdminResponse, Request};
 use errors::ErrorCode;
 use proto::{BranchId, Configuration, NodeId, Span};
 use schema::v1::{Health, WaitFor};

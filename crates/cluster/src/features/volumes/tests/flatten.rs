@@ -1,15 +1,17 @@
 //! Flatten jobs: preconditions, detaching from the parent, the job history, and delivery of the job to a
 //! session.
 
+use crate::core::jobs::{ENDED_AGE_MIN_MS, ENDED_JOBS_KEPT};
+use crate::stored::{Balance, DetachParent, Flatten, JobCancel, JobStarted};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{cancel_request, clone_request, flatten_request, snapshot_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, JobState, Op};
+use crate::{AdminRefusal, AdminResponse, Op};
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse};
 use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
 use schema::refusal::ObjectKind;
 use schema::rpc;
-use schema::v1::WaitFor;
+use schema::v1::{JobState, WaitFor};
 
 const SIZE: u64 = 40 * MIB;
 
@@ -27,10 +29,10 @@ fn volume_with_clone(world: &mut World) -> (VolumeId, BranchId, VolumeId, Branch
     (v, b, c, fork)
 }
 fn flatten(volume: VolumeId, branch: BranchId) -> Op {
-    Op::Flatten { volume, branch }
+    Flatten { volume, branch }.into()
 }
 fn state(world: &World, job: u64) -> JobState {
-    world.state.jobs()[&JobId(job)].state
+    world.state.jobs()[&JobId(job)].state()
 }
 
 #[test]
@@ -38,18 +40,18 @@ fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
     let mut world = World::with_nodes(3);
     let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
     let not_a_clone = AdminRefusal::NotAClone { name: "v".into() };
-    assert_eq!(world.admin(Op::Flatten { volume, branch }), Err(not_a_clone));
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch }), err_changed("c"));
-    let started = Ok(AdminResponse::JobStarted { job: JobId(1) });
+    assert_eq!(world.admin(Flatten { volume, branch }), Err(not_a_clone));
+    assert_eq!(world.admin(Flatten { volume: clone_id, branch }), err_changed("c"));
+    let started = Ok(AdminResponse::of(&JobStarted { job: JobId(1) }));
     assert_eq!(world.admin(flatten(clone_id, fork)), started);
     assert_eq!(world.admin(flatten(clone_id, fork)), started, "a retry returns the same job");
     assert_eq!(world.state.running_job(fork), Some(JobId(1)));
-    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(JobCancel { job: JobId(1) }), Ok(AdminResponse::Done));
     let finished = AdminRefusal::JobFinished { name: "j1".into(), state: "cancelled".into() };
-    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Err(finished));
-    assert_eq!(world.admin(Op::JobCancel { job: JobId(9) }), err_not_found(ObjectKind::Job, "j9"));
+    assert_eq!(world.admin(JobCancel { job: JobId(1) }), Err(finished));
+    assert_eq!(world.admin(JobCancel { job: JobId(9) }), err_not_found(ObjectKind::Job, "j9"));
     assert_eq!(world.state.running_job(fork), None);
-    let again = Ok(AdminResponse::JobStarted { job: JobId(2) });
+    let again = Ok(AdminResponse::of(&JobStarted { job: JobId(2) }));
     assert_eq!(world.admin(flatten(clone_id, fork)), again);
 }
 
@@ -69,19 +71,19 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     );
     let linked = |world: &World| world.state.branches()[&fork].parent_linked;
     for (epoch, job) in [(proto::Epoch(epoch.0 - 1), job), (epoch, JobId(2))] {
-        world.node(Op::DetachParent { branch: fork, epoch, job });
+        world.node(DetachParent { branch: fork, epoch, job });
         assert!(linked(&world), "{epoch} {job}");
     }
     // The clone blocks deletion of its parent until it is detached.
     let delete = delete_op(volume);
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::HasClones { .. })));
-    let MetaResponse::Views { views, .. } = world.node(Op::DetachParent { branch: fork, epoch, job }) else {
+    let MetaResponse::Views { views, .. } = world.node(DetachParent { branch: fork, epoch, job }) else {
         panic!("no views")
     };
     assert!(views.parents.is_empty() && !linked(&world));
     assert_eq!((state(&world, 1), world.state.running_job(fork)), (JobState::Done, None));
     let before = world.state.clone();
-    world.node(Op::DetachParent { branch: fork, epoch, job });
+    world.node(DetachParent { branch: fork, epoch, job });
     assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
     world.admin(delete).expect("no clone reads from the volume any more");
     assert!(!world.state.branches().contains_key(&branch));
@@ -105,7 +107,7 @@ fn a_job_ends_with_its_volume() {
     assert_eq!(state(&world, 1), JobState::Aborted);
     let branch = world.state.volumes()[&clone_id].branch;
     // A job on a branch that is still being created is aborted too.
-    world.admin(Op::Flatten { volume: clone_id, branch }).expect("a clone can be flattened");
+    world.admin(Flatten { volume: clone_id, branch }).expect("a clone can be flattened");
     world.admin(delete_op(clone_id)).expect("detached");
     assert_eq!((state(&world, 2), world.state.running_job(branch)), (JobState::Aborted, None));
 }
@@ -114,12 +116,21 @@ fn a_job_ends_with_its_volume() {
 fn the_job_history_is_bounded() {
     let mut world = World::with_nodes(3);
     let (_, _, clone_id, fork) = volume_with_clone(&mut world);
-    for job in 1..=300 {
-        world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
-        world.admin(Op::JobCancel { job: JobId(job) }).expect("the job is running");
-    }
-    assert_eq!(world.state.jobs().len(), 256);
-    assert_eq!(world.state.jobs().first_key_value().map(|(j, _)| *j), Some(JobId(45)));
+    let other_kind = world.start_job(Balance {});
+    world.admin(JobCancel { job: other_kind }).expect("the job is running");
+    let start_and_cancel = |world: &mut World| {
+        let job = world.start_job(flatten(clone_id, fork));
+        world.admin(JobCancel { job }).expect("the job is running");
+        job
+    };
+    let mut ended = Vec::from_iter((0..ENDED_JOBS_KEPT + 2).map(|_| start_and_cancel(&mut world)));
+    assert_eq!(world.state.jobs().len(), 1 + ended.len(), "a client may still be waiting for a result");
+
+    world.at_ms += ENDED_AGE_MIN_MS;
+    ended.push(start_and_cancel(&mut world));
+    let kept = Vec::from_iter(world.state.jobs().keys().copied());
+    assert_eq!(kept[0], other_kind);
+    assert_eq!(kept[1..], ended[3..]);
 }
 
 #[test]

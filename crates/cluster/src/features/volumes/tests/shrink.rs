@@ -3,24 +3,29 @@
 //!
 //! See `docs/internals/consistency.md#resizing`.
 
+use crate::stored::{
+    Created, Detach, DetachParent, Flatten, ForkPoint, JobCancel, JobStarted, Sealed, Shrunk, VolumeResize,
+    VolumeShrink,
+};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{resize_request, shrink_request, snapshot_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, JobState, Op};
+use crate::{AdminRefusal, AdminResponse, Op};
 use errors::ErrorCode;
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind};
-use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, Span, VolumeId};
+use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, SnapshotId, Span, VolumeId};
 use schema::rpc;
+use schema::v1::JobState;
 
 const SIZE: u64 = 40 * MIB;
 const SMALLER: u64 = 10 * MIB;
 const JOB: JobId = JobId(1);
 
 fn shrink(volume: VolumeId, branch: BranchId, to: u64, discard: bool) -> Op {
-    Op::VolumeShrink { volume, branch, from: SIZE, to, discard }
+    VolumeShrink { volume, branch, from: SIZE, to, discard }.into()
 }
 fn shrunk(branch: BranchId, epoch: Epoch) -> Op {
-    Op::Shrunk { branch, epoch, job: JOB, written: None }
+    Shrunk { branch, epoch, job: JOB, written: None }.into()
 }
 fn size(world: &World, branch: BranchId) -> u64 {
     world.state.branches()[&branch].geometry.size
@@ -34,7 +39,7 @@ fn job_in_progress(job: u64) -> AdminRefusal {
 fn a_refused_shrink_names_the_obstacle() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
     let changed = err_changed("v");
-    let op = |from, to| Op::VolumeShrink { volume, branch: b, from, to, discard: false };
+    let op = |from, to| VolumeShrink { volume, branch: b, from, to, discard: false };
     assert_eq!(world.admin(op(SIZE + MIB, SMALLER)), changed);
     assert_eq!(world.admin(op(SIZE, SIZE)), changed);
     assert_eq!(world.admin(shrink(volume, BranchId(9), SMALLER, false)), changed);
@@ -45,7 +50,7 @@ fn a_refused_shrink_names_the_obstacle() {
         refused.code() == ErrorCode::VOLUME_ATTACHED
             && refused.failure().fix.starts_with("stop the guest on node node-2")
     );
-    world.node(Op::Detach { branch: b, epoch, clean: false });
+    world.node(Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
     world.snapshot(volume, "a").expect("the seal starts");
     assert_eq!(world.admin(shrink(volume, b, SMALLER, true)), err_seal_busy("v"));
@@ -59,21 +64,21 @@ fn a_refused_shrink_names_the_obstacle() {
     world.node(created_op(fork, epoch, 1));
     let clone = AdminRefusal::ShrinkClone { name: "c".into(), parent: "v@a".into() };
     assert_eq!(world.admin(shrink(clone_id, fork, SMALLER, true)), Err(clone));
-    world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
+    world.admin(Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
     let refused = world.admin(shrink(clone_id, fork, SMALLER, true)).expect_err("a job runs");
     assert_eq!(refused.failure().message, "Volume c is busy with job j1 (flatten)");
-    world.node(Op::DetachParent { branch: fork, epoch, job: JOB });
+    world.node(DetachParent { branch: fork, epoch, job: JOB });
     assert_eq!(
         world.admin(shrink(clone_id, fork, SMALLER, true)),
-        Ok(AdminResponse::JobStarted { job: JobId(2) })
+        Ok(AdminResponse::of(&JobStarted { job: JobId(2) }))
     );
-    assert_eq!(world.refusal_code(Op::Flatten { volume: clone_id, branch: fork }), ErrorCode::JOB_RUNNING);
+    assert_eq!(world.refusal_code(Flatten { volume: clone_id, branch: fork }), ErrorCode::JOB_RUNNING);
 }
 
 #[test]
 fn a_shrink_job_blocks_attach_snapshot_and_growth() {
     let (mut world, v, b) = World::with_volume(3, SIZE);
-    let started = Ok(AdminResponse::JobStarted { job: JOB });
+    let started = Ok(AdminResponse::of(&JobStarted { job: JOB }));
     assert_eq!(world.admin(shrink(v, b, SMALLER, false)), started);
     assert_eq!(world.admin(shrink(v, b, SMALLER, false)), started, "a retry returns the same job");
     assert_eq!(
@@ -86,10 +91,10 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
     let branch = b;
     let generation = world.state.branches()[&b].generation;
     assert_eq!(
-        world.admin(Op::ForkPoint { volume, branch, generation, id: 3, name: None }),
+        world.admin(ForkPoint { volume, branch, generation, id: SnapshotId(3), name: None }),
         Err(job_in_progress(1))
     );
-    let grow = Op::VolumeResize { volume: v, from: SIZE, to: 60 * MIB, plan: plan_on([1, 2, 3], 1) };
+    let grow = VolumeResize { volume: v, from: SIZE, to: 60 * MIB, plan: plan_on([1, 2, 3], 1) };
     assert_eq!(world.admin(grow.clone()), Err(job_in_progress(1)));
     for how in [Takeover::Never, Takeover::Forced] {
         let attach = attach_with(b, 1, SessionKind::Guest, how, None);
@@ -99,7 +104,7 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
     let attachment = world.maintenance(b, 1);
     assert_eq!((attachment.job, attachment.geometry.size), (Some(order), SIZE));
     // Cancelling the job unblocks the volume.
-    world.admin(Op::JobCancel { job: JOB }).expect("the job is running");
+    world.admin(JobCancel { job: JOB }).expect("the job is running");
     world.admin(grow).expect("the job is cancelled");
     assert_eq!(size(&world, b), 60 * MIB);
     let epoch = world.epoch(b);
@@ -116,8 +121,8 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     world.admin(shrink(volume, branch, SMALLER, true)).expect("the shrink starts");
     let epoch = world.maintenance(branch, 2).epoch;
     world.node(shrunk(branch, Epoch(epoch.0 - 1)));
-    world.node(Op::Shrunk { branch, epoch, job: JobId(2), written: None });
-    world.node(Op::DetachParent { branch, epoch, job: JOB });
+    world.node(Shrunk { branch, epoch, job: JobId(2), written: None });
+    world.node(DetachParent { branch, epoch, job: JOB });
     assert_eq!((size(&world, branch), world.state.running_job(branch)), (SIZE, Some(JOB)));
     let MetaResponse::Job { epoch: now, job, geometry, placement, .. } = world.node(shrunk(branch, epoch))
     else {
@@ -125,8 +130,8 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     };
     let small = Geometry { size: SMALLER, chunk_shift: 24 };
     assert_eq!((now, job, geometry, placement), (epoch, None, small, None));
-    assert_eq!((size(&world, branch), world.state.jobs()[&JOB].state), (SMALLER, JobState::Done));
-    assert_eq!(world.refusal_code(Op::JobCancel { job: JOB }), ErrorCode::JOB_ENDED, "too late");
+    assert_eq!((size(&world, branch), world.state.jobs()[&JOB].state()), (SMALLER, JobState::Done));
+    assert_eq!(world.refusal_code(JobCancel { job: JOB }), ErrorCode::JOB_ENDED, "too late");
     let before = world.state.clone();
     world.node(shrunk(branch, epoch));
     assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
@@ -134,19 +139,20 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 3);
     assert_eq!(world.state.snapshots()[&(branch, Generation(1))].size, SIZE);
     world.snapshot(volume, "small").expect("the seal starts");
-    world.node(Op::Sealed { branch, epoch, generation: Generation(2) });
+    world.node(Sealed { branch, epoch, generation: Generation(2) });
     assert_eq!(world.state.snapshots()[&(branch, Generation(2))].size, SMALLER);
     // Growth reuses those chunks and places only the additional ones.
-    let grow = |from, to, n| Op::VolumeResize { volume, from, to, plan: plan_on([1, 2, 3], n) };
+    let grow = |from, to, n| VolumeResize { volume, from, to, plan: plan_on([1, 2, 3], n) };
     assert_eq!(world.admin(grow(SMALLER, SIZE, 0)), Ok(AdminResponse::Done));
     assert!(world.state.branches()[&branch].pending_placement().is_none(), "no replicas need to be created");
     assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminResponse::Done));
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 5);
-    let response = world.node(Op::Created {
+    let response = world.node(Created {
         branch,
         epoch,
         placement: 2,
-        chunks: 3..5,
+        first_chunk: 3,
+        end_chunk: 5,
         failed: vec![],
         replacements: vec![],
     });
@@ -172,9 +178,11 @@ fn data_beyond_the_new_end_fails_the_job_and_changes_nothing() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.admin(shrink(volume, branch, SMALLER, false)).expect("the shrink starts");
     let epoch = world.maintenance(branch, 2).epoch;
-    let found = Op::Shrunk { branch, epoch, job: JOB, written: Some(12_345) };
-    world.node(found.clone());
-    assert_eq!(world.state.jobs()[&JOB].state, JobState::Failed { written: 12_345 });
+    let found = Shrunk { branch, epoch, job: JOB, written: Some(12_345) };
+    world.node(found);
+    assert_eq!(world.state.jobs()[&JOB].state(), JobState::Failed);
+    let reason = world.state.jobs()[&JOB].failure.as_ref().unwrap().summary();
+    assert!(reason.contains("byte 12345"), "{reason}");
     assert_eq!((size(&world, branch), world.state.running_job(branch)), (SIZE, None));
     world.node(found);
     world.node(shrunk(branch, epoch));
@@ -199,7 +207,7 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
         if completes {
             world.node(shrunk(branch, a.epoch));
         } else {
-            world.admin(Op::JobCancel { job: JOB }).expect("the job is running");
+            world.admin(JobCancel { job: JOB }).expect("the job is running");
         }
         world.up(1, 1);
         let refused = world.node(attach(1, SessionKind::Guest, after));
@@ -243,7 +251,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     assert_eq!(fleet.job_states().pop(), Some(("done".into(), String::new())));
     fleet.settle(20);
     // Growing again reuses the existing chunks.
-    assert_eq!(fleet.admin(resize_request("v", 40 << 20)), DONE);
+    assert_eq!(message_of(rpc::ResizeVolume, fleet.admin(resize_request("v", 40 << 20))).job, None);
     fleet.guest(1, branch);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.nodes[&NodeId(1)].sessions[&branch].size, 40 << 20);

@@ -120,8 +120,12 @@ fn expected(fleet: &Fleet, name: &str) -> v1::VolumeSpace {
     }
     v.chunks_done = v.chunks;
     for ((branch, generation), (referenced, exclusive)) in of_views {
-        let name =
-            fleet.state.snapshots().get(&(branch, generation)).filter(|s| !s.hidden).map(|s| s.name.clone());
+        let name = fleet
+            .state
+            .snapshots()
+            .get(&(branch, generation))
+            .filter(|s| !s.is_hidden())
+            .map(|s| s.name.clone());
         let freed_by_delete = if name.is_some() { exclusive } else { 0 };
         let clones = Vec::new();
         let rollback_base = false;

@@ -3,13 +3,18 @@
 //! The tests check exact responses, also to duplicate and delayed commands, and then the leader's part.
 
 use crate::features::access;
+use crate::stored::setting_set::Setting;
+use crate::stored::{
+    Detach, SettingSet, SnapshotDelete, SnapshotProtect, SnapshotRename, User, UserCreate, VolumeGrant,
+    VolumePurge, VolumeRename, VolumeRestore, VolumeTrash, VolumeTrashed,
+};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{clone_request, delete_request, purge_request, restore_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, Op, Response, Setting};
+use crate::{AdminRefusal, AdminResponse, Op, Response};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
-use proto::{Generation, Span, VolumeId};
+use proto::{Generation, PublicKeyId, Span, VolumeId};
 use schema::refusal::ObjectKind;
 use schema::rpc;
 use schema::v1::WaitFor;
@@ -18,10 +23,10 @@ const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
 
 fn restore(volume: VolumeId, name: &str) -> Op {
-    Op::VolumeRestore { volume, name: name.into() }
+    VolumeRestore { volume, name: name.into() }.into()
 }
 fn purge(volume: VolumeId, early: bool) -> Op {
-    Op::VolumePurge { volume, early }
+    VolumePurge { volume, early }.into()
 }
 fn not_trashed(volume: VolumeId) -> AdminRefusal {
     AdminRefusal::NotFound { noun: ObjectKind::Trashed, name: volume.to_string() }
@@ -36,7 +41,7 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     world.snapshot(volume, "a").expect("sealed at once");
     let response = world.apply(Some(5), trash_op(volume));
     let until_ms = world.at_ms + DAY;
-    assert_eq!(response, Response::Admin(Ok(AdminResponse::Trashed { until_ms })));
+    assert_eq!(response, Response::Admin(Ok(AdminResponse::of(&VolumeTrashed { until_ms }))));
     assert_eq!(world.apply(Some(5), trash_op(volume)), response, "a retry gets the same response");
     assert_eq!(world.admin(trash_op(volume)), Err(no_volume(volume)), "delayed command");
     assert_eq!(world.state.trash()[&volume].until_ms, until_ms);
@@ -50,13 +55,13 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     let branch = b;
     let generation = Generation(1);
     assert_eq!(
-        world.admin(Op::SnapshotRename { branch, generation, from: "a".into(), to: "z".into() }),
+        world.admin(SnapshotRename { branch, generation, from: "a".into(), to: "z".into() }),
         missing("a")
     );
-    assert_eq!(world.admin(Op::SnapshotDelete { branch, generation, name: "a".into() }), missing("a"));
+    assert_eq!(world.admin(SnapshotDelete { branch, generation, name: "a".into() }), missing("a"));
     assert_eq!(world.admin(clone_op(b, 1, "c", SIZE)), missing("v@a"));
     assert_eq!(
-        world.admin(Op::VolumeRename { volume, from: "v".into(), to: "w".into() }),
+        world.admin(VolumeRename { volume, from: "v".into(), to: "w".into() }),
         Err(no_volume(volume))
     );
     assert_eq!(
@@ -72,7 +77,7 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     );
     assert!(matches!(world.admin(restore(volume, "-")), Err(AdminRefusal::BadName { .. })));
     let restored = world.apply(Some(6), restore(volume, "w"));
-    assert_eq!(restored, Response::Admin(Ok(AdminResponse::VolumeCreated { volume })));
+    assert_eq!(restored, Response::Admin(Ok(volume_created(volume))));
     assert_eq!(world.apply(Some(6), restore(volume, "w")), restored);
     assert_eq!(world.admin(restore(volume, "x")), Err(not_trashed(volume)), "delayed command");
     assert_eq!(world.state.volume_named("w").map(|(id, r)| (id, r.branch)), Some((volume, b)));
@@ -91,15 +96,14 @@ fn protection_snapshots_and_guests_block_trashing() {
     let generation = Generation(1);
     let name = "p".to_owned();
     world
-        .admin(Op::SnapshotProtect { branch, generation, name, until_ms: 0, force: Some("x".into()) })
+        .admin(SnapshotProtect { branch, generation, name, until_ms: 0, force: Some("x".into()) })
         .expect("by force");
-    let plain = Op::VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false };
+    let plain = VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false };
     assert!(matches!(world.admin(plain), Err(AdminRefusal::HasSnapshots { count: 1, .. })));
     let epoch = world.guest(b, 1).epoch;
     assert!(matches!(world.admin(trash_op(volume)), Err(AdminRefusal::Attached { .. })));
     // Force fences the guest. After a restore the volume is reconciled, as after any unclean detach.
-    let forced =
-        Op::VolumeTrash { volume, force: Some("x".into()), with_snapshots: true, allow_clones: false };
+    let forced = VolumeTrash { volume, force: Some("x".into()), with_snapshots: true, allow_clones: false };
     world.admin(forced).expect("by force");
     let row = &world.state.branches()[&b];
     assert_eq!((row.session, row.epoch.0, row.clean), (None, epoch.0 + 1, false));
@@ -118,7 +122,7 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
         clones: names.iter().map(|n| (*n).to_owned()).collect(),
     };
     assert_eq!(world.admin(trash_op(volume)), Err(clones(&["c"])));
-    let allow_clones = Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: true };
+    let allow_clones = VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: true };
     world.admin(allow_clones).expect("the volume is in the trash");
     world.at_ms += 2 * DAY;
     let named = |list: &[&str]| AdminRefusal::TrashedHasClones {
@@ -154,9 +158,9 @@ fn a_trashed_volume_expires_only_after_its_retention_time() {
     assert_eq!(world.admin(restore(volume, "v")), Err(not_trashed(volume)));
     // The retention time is fixed when the volume is deleted.
     let (volume, _) = world.volume("v", SIZE, &[1, 2, 3]);
-    world.admin(Op::SettingSet { setting: Setting::Trash(5000) }).expect("in range");
+    world.admin(SettingSet { setting: Some(Setting::Trash(5000)) }).expect("in range");
     world.admin(trash_op(volume)).expect("the volume has no clones");
-    world.admin(Op::SettingSet { setting: Setting::Trash(DAY) }).expect("in range");
+    world.admin(SettingSet { setting: Some(Setting::Trash(DAY)) }).expect("in range");
     assert_eq!(world.state.trash()[&volume].until_ms - world.state.trash()[&volume].trashed_ms, 5000);
 }
 
@@ -323,20 +327,24 @@ fn an_unsealed_protected_snapshot_blocks_trashing() {
     let until = world.at_ms + DAY;
     world.protected_snapshot(volume, "a", until).expect("the seal starts");
     let epoch = world.epoch(branch);
-    assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaResponse::Ok);
+    assert_eq!(world.node(Detach { branch, epoch, clean: false }), MetaResponse::Ok);
     assert_eq!(world.refusal_code(trash_op(volume)), ErrorCode::SNAPSHOT_PROTECTED);
 }
 
 #[test]
 fn grants_are_suspended_in_the_trash_and_survive_a_new_certificate() {
-    use crate::features::access::{AccessOp, User};
     use schema::roles::{Rights, Role};
     let (mut world, volume, _) = World::with_volume(3, SIZE);
     let user = |key| {
-        let user = User { role: Rights::cluster(Role::Nbd), key, issuer: 0, expires_ms: 0 };
-        Op::Access(AccessOp::UserCreate { name: "u".into(), user, replace: true })
+        let user = User {
+            role: Rights::cluster(Role::Nbd),
+            key: PublicKeyId(key),
+            issuer: PublicKeyId(0),
+            expires_ms: 0,
+        };
+        Op::from(UserCreate { name: "u".into(), user, replace: true })
     };
-    let grant = Op::Access(AccessOp::Grant { volume: "v".into(), user: "u".into(), read_only: true });
+    let grant = Op::from(VolumeGrant { volume: "v".into(), user: "u".into(), read_only: true });
     let steps =
         [(user(1), ""), (grant, "v"), (user(2), "v"), (trash_op(volume), ""), (restore(volume, "w"), "w")];
     for (op, granted) in steps.into_iter().chain([(trash_op(volume), ""), (purge(volume, true), "")]) {

@@ -1,10 +1,11 @@
 //! The work of the leader and the Raft entries for each operation on a volume, by the volume's size.
 
+use crate::stored::{DriveMove, SliceMounts, VolumeDelete};
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{
     clone_request, create_request, delete_request, resize_request, rollback_request, snapshot_request,
 };
-use crate::{MetaState, Op, Request, ServiceEffect, ServiceEvent, Token};
+use crate::{MetaState, Request, ServiceEffect, ServiceEvent, Token};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::space::{MeasureResult, UsageTotals};
 use proto::work::{Unit, Work};
@@ -111,15 +112,9 @@ fn empty_replicas_move_to_a_new_drive_and_off_a_slow_one_in_batches() {
 fn a_sweep_continues_after_a_restart() {
     let mut fleet = with_volume(3, SIZES[1]);
     let volume = fleet.state.volume_named("v").expect("it was created").0;
-    let op = Op::VolumeDelete { volume, force: None, with_snapshots: false };
-    let command = crate::Command {
-        at_ms: fleet.wall_ms(),
-        uptime_ms: fleet.state.uptime_ms(),
-        request: None,
-        caller: None,
-        op,
-    };
-    fleet.commit(crate::Proposal(0), &command);
+    let has_pages = |fleet: &Fleet| fleet.state.rows().any(|row| row.table == "core.chunks");
+    fleet.apply(VolumeDelete { volume, force: None, with_snapshots: false });
+    assert!(has_pages(&fleet));
     assert!(fleet.state.next_unswept().is_some());
     assert_eq!(fleet.state.garbage_count(drive(1)), 6144);
     let loaded = MetaState::load(fleet.state.rows()).expect("the rows are consistent");
@@ -127,7 +122,7 @@ fn a_sweep_continues_after_a_restart() {
     fleet.state = loaded;
     fleet.restart_metads();
     fleet.until("erased", 30, |fleet| fleet.state.garbage_count(drive(1)) == 0);
-    assert!(fleet.state.rows().all(|row| row.table != crate::Table::Chunks));
+    assert!(!has_pages(&fleet));
 }
 
 #[test]
@@ -161,12 +156,10 @@ fn moving_a_drive_visits_runs_and_not_chunks() {
         fleet.kill(3);
         fleet.until("down", 60, |fleet| fleet.state.is_out_of_use(drive(3)));
         let before = fleet.state.chunks(branch).expect("it was created").clone();
-        let mounts = [(drive(3), fleet.state.drives()[&drive(3)].mounts.to_vec())].into();
-        let op = Op::DriveMove { drive: drive(3), to: NodeId(2), mounts };
-        let at_ms = fleet.wall_ms();
-        let uptime_ms = fleet.state.uptime_ms();
-        let command = crate::Command { at_ms, uptime_ms, request: None, caller: None, op };
-        let (_, work) = Work::measure(|| fleet.commit(crate::Proposal(0), &command));
+        let mounts =
+            vec![SliceMounts { slice: drive(3), mounts: fleet.state.drives()[&drive(3)].mounts.clone() }];
+        let op = DriveMove { drive: drive(3), to: NodeId(2), mounts };
+        let ((), work) = Work::measure(|| fleet.apply(op));
         assert!(work.of(Unit::Chunk) < u64::from(before.count()), "{work:?}");
         let after = fleet.state.chunks(branch).expect("it still exists");
         for ((_, old), (_, new)) in before.iter().zip(after.iter()) {

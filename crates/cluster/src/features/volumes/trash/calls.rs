@@ -6,11 +6,10 @@ use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::command::Op;
 use crate::core::sessions::in_use::Part;
 use crate::features::volumes::Leader;
 use crate::registry::{Context, Registry, View};
-use schema::refusal::AdminRefusal;
+use crate::stored::{VolumeDelete, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
 use schema::roles::privileges::{CHANGE_PROJECT, ERASE, FORCE};
 use schema::{rpc, v1};
 
@@ -45,17 +44,16 @@ fn delete(
     // Even a trash without retention keeps a volume for its clones.
     let to_trash = !request.now && (allow_clones || cx.state.settings().trash_ms > 0);
     Ok(Reply::Propose(if to_trash {
-        Op::VolumeTrash { volume, force, with_snapshots, allow_clones }
+        VolumeTrash { volume, force, with_snapshots, allow_clones }.into()
     } else {
-        Op::VolumeDelete { volume, force, with_snapshots }
+        VolumeDelete { volume, force, with_snapshots }.into()
     }))
 }
 
 fn deleted(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::VolumeDeleted>> {
     let retained_until_ms = match output {
         AdminResponse::Done => None,
-        AdminResponse::Trashed { until_ms } => Some(*until_ms),
-        _ => return Err(AdminRefusal::OutcomeUnknown),
+        _ => Some(output.get::<VolumeTrashed>()?.until_ms),
     };
     Ok(Some(v1::VolumeDeleted { retained_until_ms }))
 }
@@ -79,7 +77,7 @@ fn restore(
     if changes_readers(old_name, &name) {
         call.require(CHANGE_PROJECT)?;
     }
-    Ok(Reply::Propose(Op::VolumeRestore { volume, name }))
+    Ok(Reply::propose(VolumeRestore { volume, name }))
 }
 
 fn purge(
@@ -88,5 +86,5 @@ fn purge(
     _: &Call,
     request: v1::PurgeVolumeRequest,
 ) -> Result<Reply<v1::Done>> {
-    Ok(Reply::Propose(Op::VolumePurge { volume: cx.state.find_trashed(&request.name)?, early: true }))
+    Ok(Reply::propose(VolumePurge { volume: cx.state.find_trashed(&request.name)?, early: true }))
 }

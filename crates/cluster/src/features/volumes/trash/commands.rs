@@ -7,33 +7,36 @@
 //! The leader purges the volume when its retention expires (`features/volumes/trash/mod.rs`), and an administrator can
 //! do so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
 
-use crate::core::branches::rows::{Trashed, Volume};
 use crate::core::branches::verbs::not_trashed;
 use crate::core::commands::answer::AdminResponse;
-use crate::core::commands::dispatch::Decision;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
-use crate::core::jobs::rows::JobState;
-use crate::core::tables::Key;
 use crate::core::tables::changelog::Change;
 use crate::features::volumes::commands::check_delete;
 use crate::features::{access, backups, keys, projects, snapshots};
+use crate::registry::View;
 use crate::state::MetaState;
+use crate::stored::{TrashEvict, Trashed, Volume, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
 use proto::{BranchId, DriveId, LogIndex, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
-use schema::v1;
+use schema::v1::{self, JobState};
 use std::collections::BTreeSet;
 
-pub(crate) fn apply_volume_trash(
-    state: &mut MetaState,
-    at: u64,
-    id: VolumeId,
-    force: Option<&String>,
-    with_snapshots: bool,
-    allow_clones: bool,
-) -> Decision {
-    let branch = check_delete(state, at, id, force, with_snapshots, allow_clones)?;
-    Ok(move_to_trash(state, at, id, branch, force, state.settings.trash_ms))
+impl Apply for VolumeTrash {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        if self.force.is_some() { HoldRule::Free } else { HoldRule::BetweenJobs(self.volume) }
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let force = self.force.as_ref();
+        let branch = check_delete(state, at, self.volume, force, self.with_snapshots, self.allow_clones)?;
+        let retention_ms = state.settings.trash_ms;
+        let trashed = move_to_trash(state, at, self.volume, branch, force, retention_ms);
+        Ok(AdminResponse::of(&trashed))
+    }
 }
 
 /// Moves a volume that has passed [`check_delete`] to the trash.
@@ -44,16 +47,14 @@ pub(crate) fn move_to_trash(
     branch: BranchId,
     force: Option<&String>,
     retention_ms: u64,
-) -> AdminResponse {
+) -> VolumeTrashed {
     state.end_job(at, branch, JobState::Aborted);
     if state.branches[&branch].guest().is_some() {
         state.end_session(branch);
     }
     let volume = state.volumes.remove(&id).expect("checked above");
     state.index.volume_names.remove(&volume.name);
-    state.set_usage(id, None);
-    state.mark_dirty(Key::Volume(id));
-    state.mark_dirty(Key::Trash(id));
+    state.forget_usage(id);
     let until_ms = at.saturating_add(retention_ms);
     let kind = EventKind::VolumeTrashed { name: volume.name.clone(), until_ms, forced: force.cloned() };
     let until_uptime_ms = state.uptime_ms().saturating_add(retention_ms);
@@ -62,71 +63,92 @@ pub(crate) fn move_to_trash(
     state.record_change(Change::Branch(branch));
     state.label_changed(id, branch);
     state.log_event(at, kind);
-    AdminResponse::Trashed { until_ms }
+    VolumeTrashed { until_ms }
 }
 
-/// Restores a volume under `name`, which must be unused.
-pub(crate) fn apply_volume_restore(state: &mut MetaState, at: u64, id: VolumeId, name: &str) -> Decision {
-    check_volume_name(name)?;
-    let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
-    if state.index.volume_names.contains_key(name) {
-        return Err(AdminRefusal::RestoreNameTaken { name: name.to_owned(), volume: id });
+impl Apply for VolumeRestore {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    let was = row.volume.name.clone();
-    let branch = row.volume.branch;
-    let mut volume = state.trash.remove(&id).expect("looked up above").volume;
-    name.clone_into(&mut volume.name);
-    state.volumes.insert(id, volume);
-    state.index.volume_names.insert(name.to_owned(), id);
-    state.mark_dirty(Key::Trash(id));
-    state.mark_dirty(Key::Volume(id));
-    state.record_change(Change::Branch(branch));
-    state.label_changed(id, branch);
-    projects::catalog_restored(state, id);
-    state.restart_age(id);
-    state.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
-    Ok(AdminResponse::VolumeCreated { volume: id })
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let id = self.volume;
+        let name = self.name.as_str();
+        projects::check_arrival(state, id, name)?;
+        check_volume_name(name)?;
+        let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
+        if state.index.volume_names.contains_key(name) {
+            return Err(AdminRefusal::RestoreNameTaken { name: name.to_owned(), volume: id });
+        }
+        let was = row.volume.name.clone();
+        let branch = row.volume.branch;
+        let mut volume = state.trash.remove(&id).expect("looked up above").volume;
+        name.clone_into(&mut volume.name);
+        state.volumes.insert(id, volume);
+        state.index.volume_names.insert(name.to_owned(), id);
+        state.record_change(Change::Branch(branch));
+        state.label_changed(id, branch);
+        projects::catalog_restored(state, id);
+        state.restart_age(id);
+        state.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
+        Ok(AdminResponse::of(&v1::VolumeCreated { id: id.0 }))
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        projects::check_window_as(view.state, self.volume, &self.name)
+    }
 }
 
-/// Erases a volume from the trash. `early` means that an administrator asked for it, regardless of its
-/// retention.
-pub(crate) fn apply_volume_purge(state: &mut MetaState, at: u64, id: VolumeId, early: bool) -> Decision {
-    let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
-    let name = row.volume.name.clone();
-    if !early && (row.until_uptime_ms > state.uptime_ms() || state.has_frozen(id)) {
-        return Err(AdminRefusal::Changed { name });
+impl Apply for VolumePurge {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    state.check_inventory_complete(id)?;
-    let clones = state.clones_of_volume(id);
-    if !clones.is_empty() {
-        return Err(AdminRefusal::TrashedHasClones { name, clones });
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let VolumePurge { volume: id, early } = *self;
+        let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
+        let name = row.volume.name.clone();
+        if !early && (row.until_uptime_ms > state.uptime_ms() || state.has_frozen(id)) {
+            return Err(AdminRefusal::Changed { name });
+        }
+        state.check_inventory_complete(id)?;
+        let clones = state.clones_of_volume(id);
+        if !clones.is_empty() {
+            return Err(AdminRefusal::TrashedHasClones { name, clones });
+        }
+        let branch = row.volume.branch;
+        state.trash.remove(&id);
+        erase_volume(state, at, id, branch, &name);
+        state.log_event(at, EventKind::VolumeDeleted { name, forced: None });
+        Ok(AdminResponse::Done)
     }
-    let branch = row.volume.branch;
-    state.trash.remove(&id);
-    state.mark_dirty(Key::Trash(id));
-    erase_volume(state, at, id, branch, &name);
-    state.log_event(at, EventKind::VolumeDeleted { name, forced: None });
-    Ok(AdminResponse::Done)
 }
 
-/// Erases a volume from the trash in favour of a guest. Returns false if it may no longer be erased.
-pub(crate) fn apply_trash_evict(
-    state: &mut MetaState,
-    at: u64,
-    id: VolumeId,
-    trashed: LogIndex,
-    drive: DriveId,
-) -> bool {
-    if !evictable_trash(state, at, drive).contains(&(trashed, id)) {
-        return false;
+impl Apply for TrashEvict {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
     }
-    let Volume { name, branch, .. } = state.trash.remove(&id).expect("listed above").volume;
-    state.mark_dirty(Key::Trash(id));
-    erase_volume(state, at, id, branch, &name);
-    let reason =
-        format!("it was in the trash, and a guest needed its space on drive {}", state.whole_drive(drive));
-    state.log_event(at, EventKind::VolumeDeleted { name, forced: Some(reason) });
-    true
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let TrashEvict { volume: id, trashed, drive } = *self;
+        if !evictable_trash(state, at, drive).contains(&(trashed, id)) {
+            return false;
+        }
+        let Volume { name, branch, .. } = state.trash.remove(&id).expect("listed above").volume;
+        erase_volume(state, at, id, branch, &name);
+        let reason = format!(
+            "it was in the trash, and a guest needed its space on drive {}",
+            state.whole_drive(drive)
+        );
+        state.log_event(at, EventKind::VolumeDeleted { name, forced: Some(reason) });
+        true
+    }
 }
 
 /// Returns the volumes in the trash that have replicas on the drive and may give way to a guest at the date `at`.
@@ -142,7 +164,7 @@ pub fn evictable_trash(state: &MetaState, at: u64, drive: DriveId) -> BTreeSet<(
 /// Returns whether a volume in the trash may be erased for a guest's write at the date `at`.
 pub fn gives_way(state: &MetaState, at: u64, id: VolumeId) -> bool {
     state.settings.trash_gives_way
-        && !backups::is_paused(state)
+        && !state.is_paused()
         && !state.has_frozen(id)
         && state.check_inventory_complete(id).is_ok()
         && state.clones_of_volume(id).is_empty()
@@ -162,14 +184,12 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
     access::forget_grants(state, id);
     projects::catalog_erased(state, id);
     state.forget_placement(at, id);
-    state.set_usage(id, None);
+    state.forget_usage(id);
     // Newest first, because a fork must be erased before its parent.
     let branches: Vec<BranchId> = state.branches_of(id).rev().collect();
     for b in &branches {
         snapshots::forget_snapshots(state, *b);
-        if state.frozen.remove(b).is_some() {
-            state.mark_dirty(Key::Frozen(*b));
-        }
+        state.frozen.remove(b);
     }
     state.remove_branch(branch);
     for b in branches {

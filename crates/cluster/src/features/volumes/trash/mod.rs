@@ -5,11 +5,9 @@
 pub(super) mod calls;
 pub(super) mod commands;
 
-use crate::core::branches::rows::Trashed;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::command::Op;
-use crate::features::backups;
 use crate::registry::Context;
+use crate::stored::{Sweep, Trashed, VolumePurge};
 use proto::{LogIndex, Span, Time, VolumeId};
 
 /// The delay before a purge that had no effect is proposed again.
@@ -41,16 +39,16 @@ impl TrashTimer {
         let next = state.trash().values().map(|t| t.until_uptime_ms).filter(|until| *until > uptime_ms).min();
         self.next = next.map_or(Time::NEVER, |until| cx.core.now + Span::millis(until - uptime_ms));
         let is_retained = |id: VolumeId, t: &Trashed| {
-            t.until_uptime_ms > uptime_ms || state.has_frozen(id) || backups::is_paused(state)
+            t.until_uptime_ms > uptime_ms || state.has_frozen(id) || state.is_paused()
         };
         let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
         let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
         for volume in expired {
-            cx.core.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
+            cx.core.propose_internal(ProposalKey::Purge(volume), VolumePurge { volume, early: false }.into());
             self.next = self.next.min(cx.core.now + PURGE_RETRY);
         }
         if let Some((branch, step)) = state.next_unswept() {
-            cx.core.propose_internal(ProposalKey::Sweep, Op::Sweep { branch, step });
+            cx.core.propose_internal(ProposalKey::Sweep, Sweep { branch, step }.into());
             self.next = self.next.min(cx.core.now + SWEEP_INTERVAL);
         }
     }

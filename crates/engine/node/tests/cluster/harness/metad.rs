@@ -4,16 +4,17 @@
 //! messages for tests to inspect, and shortcuts for admin commands with a fixed placement.
 
 use super::{CLUSTER, DRIVE_SIZE, drive_of};
-use cluster::core::commands::command::{Plan, SnapshotItem};
+use cluster::core::placement::plan::Plan;
+use cluster::stored::setting_set::Setting;
+use cluster::stored::{self, Branch, Class, Phase, SnapshotItem};
 use cluster::{
-    Branch, Class, Command, Inputs, MetaState, Op, Phase, Request, Response, Service, ServiceEffect,
-    ServiceEvent, Token,
+    Command, Inputs, MetaState, Op, Request, Response, Service, ServiceEffect, ServiceEvent, Token,
 };
 use proto::control::health::Stall;
 use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{
-    BranchId, ChunkIndex, Configuration, Epoch, Geometry, LogIndex, Member, MemberState, NodeId, Time,
-    VolumeId,
+    BranchId, ChunkIndex, Configuration, Epoch, Geometry, LogIndex, Member, MemberState, NodeId, PublicKeyId,
+    SnapshotId, Time, VolumeId,
 };
 use schema::calls::Method;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -54,11 +55,12 @@ impl Metad {
     /// Creates a leader that knows the nodes `1..=nodes`, but none of their drives.
     pub fn new(now: Time, nodes: u32) -> Metad {
         let mut metad = Metad { now, ..Metad::default() };
-        metad.apply(Op::ClusterInit { cluster: CLUSTER, name: "test".into() });
+        metad.apply(stored::ClusterInit { cluster: CLUSTER, name: "test".into() });
         for node in 1..=nodes {
             let name = format!("n{node}");
             let address = format!("n{node}:1");
-            metad.apply(Op::NodeAdd { name, zone: String::new(), address, identity: node.into() });
+            let identity = PublicKeyId(node.into());
+            metad.apply(stored::NodeAdd { name, zone: String::new(), address, identity });
         }
         metad.set_leader(true);
         metad
@@ -134,13 +136,13 @@ impl Metad {
 
     /// Commits a command, and panics if it is refused.
     #[track_caller]
-    pub fn apply(&mut self, op: Op) {
+    pub fn apply(&mut self, op: impl Into<Op>) {
         let command = Command {
             at_ms: self.wall_ms(),
             uptime_ms: self.state.uptime_ms(),
             request: None,
             caller: None,
-            op,
+            op: op.into(),
         };
         let (_, response) = self.commit(&command);
         assert!(
@@ -158,14 +160,25 @@ impl Metad {
         self.admin_response.take().unwrap().message(method).unwrap()
     }
 
+    pub fn set(&mut self, setting: Setting) {
+        self.apply(stored::SettingSet { setting: Some(setting) });
+    }
+
     pub fn add_drive(&mut self, node: u32) {
         let path = format!("n{node}/drive0");
-        self.apply(Op::DriveAdd { node: NodeId(node), drive: drive_of(node), capacity: DRIVE_SIZE, path });
+        self.apply(stored::DriveAdd {
+            node: NodeId(node),
+            drive: drive_of(node),
+            capacity: DRIVE_SIZE,
+            path,
+            pool: None,
+            media: None,
+        });
     }
 
     pub fn remove_drive(&mut self, node: u32) {
-        self.apply(Op::DriveRetire { drive: drive_of(node), retire: true });
-        self.apply(Op::DriveRemove { drive: drive_of(node) });
+        self.apply(stored::DriveRetire { drive: drive_of(node), retire: true });
+        self.apply(stored::DriveRemove { drive: drive_of(node) });
     }
 
     /// Starts creating a volume of `size` bytes with replicas on `nodes`.
@@ -176,7 +189,8 @@ impl Metad {
     /// Like [`create`](Self::create), with other replication settings.
     pub fn create_with(&mut self, name: &str, size: u64, nodes: &[u32], class: Class) -> BranchId {
         let geometry = Geometry { size, chunk_shift: CHUNK_SHIFT };
-        self.apply(Op::VolumeCreate { name: name.into(), geometry, class, plan: plan(size, nodes) });
+        let plan = plan(size, nodes);
+        self.apply(stored::VolumeCreate { name: name.into(), geometry, class, plan, ..Default::default() });
         self.state.volume_named(name).unwrap().1.branch
     }
 
@@ -190,9 +204,13 @@ impl Metad {
         nodes: &[u32],
     ) -> BranchId {
         let ((_, generation), _) = self.state.snapshot_named(self.volume(branch), snapshot).unwrap();
-        let class = Class::default();
-        let plan = plan(size, nodes);
-        self.apply(Op::CloneCreate { branch, generation, name: name.into(), size, class, plan });
+        self.apply(stored::VolumeCreate {
+            name: name.into(),
+            geometry: Geometry { size, chunk_shift: CHUNK_SHIFT },
+            plan: plan(size, nodes),
+            parent: Some((branch, generation).into()),
+            ..Default::default()
+        });
         self.state.volume_named(name).unwrap().1.branch
     }
 
@@ -201,17 +219,17 @@ impl Metad {
         let volume = self.volume(current_branch);
         let ((branch, generation), row) = self.state.snapshot_named(volume, snapshot).unwrap();
         let plan = plan(row.size, &[1, 2, 3]);
-        self.apply(Op::Rollback { volume, current_branch, branch, generation, plan, safety: None });
+        self.apply(stored::Rollback { volume, current_branch, branch, generation, plan, safety: None });
         self.state.volumes()[&volume].branch
     }
 
     pub fn rename(&mut self, branch: BranchId, from: &str, to: &str) {
-        self.apply(Op::VolumeRename { volume: self.volume(branch), from: from.into(), to: to.into() });
+        self.apply(stored::VolumeRename { volume: self.volume(branch), from: from.into(), to: to.into() });
     }
 
     /// Deletes a volume immediately, even if it is attached.
     pub fn delete(&mut self, branch: BranchId) {
-        self.apply(Op::VolumeDelete {
+        self.apply(stored::VolumeDelete {
             volume: self.volume(branch),
             force: Some("test".into()),
             with_snapshots: true,
@@ -221,12 +239,12 @@ impl Metad {
     /// Lets `node` open a volume that is attached elsewhere. With `force`, it takes the session away.
     pub fn migrate(&mut self, name: &str, node: u32, force: bool) {
         let volume = self.state.volume_named(name).unwrap().0;
-        self.apply(Op::Migrate { volume, to: Some(NodeId(node)), force: force.then(|| "test".into()) });
+        self.apply(stored::Migrate { volume, to: Some(NodeId(node)), force: force.then(|| "test".into()) });
     }
 
     /// Fences the current session of `branch` by raising the epoch, without another guest attaching.
     pub fn release_session(&mut self, branch: BranchId) {
-        self.apply(Op::Release { branch, epoch: self.epoch(branch) });
+        self.apply(stored::Release { branch, epoch: self.epoch(branch) });
     }
 
     /// Marks the replica of chunk 0 on `node` as stale without the session's knowledge, then notifies the session.
@@ -243,21 +261,25 @@ impl Metad {
             cause: ChangeCause::Reported,
             only_if_down: vec![],
         };
-        self.apply(Op::Propose { branch, epoch: self.epoch(branch), changes: vec![change] });
+        self.apply(stored::Propose { branch, epoch: self.epoch(branch), changes: vec![change] });
         self.outgoing
             .push((self.holder(branch).unwrap(), WatchUpdate::ChunksChanged { branch, chunks: vec![chunk] }));
     }
 
     /// Starts a snapshot. It is usable once `is_sealed` returns `true`.
     pub fn snapshot(&mut self, branch: BranchId, name: &str) {
-        let item =
-            SnapshotItem { volume: self.volume(branch), branch, name: name.into(), id: self.now.0.into() };
-        self.apply(Op::SnapshotCreate { items: vec![item], labels: BTreeMap::new(), protect_until_ms: 0 });
+        let id = SnapshotId(self.now.0.into());
+        let item = SnapshotItem { volume: self.volume(branch), branch, name: name.into(), id };
+        self.apply(stored::SnapshotCreate {
+            items: vec![item],
+            labels: BTreeMap::new(),
+            protect_until_ms: 0,
+        });
     }
 
     pub fn delete_snapshot(&mut self, branch: BranchId, name: &str) {
         let ((branch, generation), _) = self.state.snapshot_named(self.volume(branch), name).unwrap();
-        self.apply(Op::SnapshotDelete { branch, generation, name: name.into() });
+        self.apply(stored::SnapshotDelete { branch, generation, name: name.into() });
     }
 
     // Queries.
@@ -285,7 +307,7 @@ impl Metad {
     }
 
     pub fn is_ready(&self, branch: BranchId) -> bool {
-        self.branch(branch).phase == Phase::Ready
+        self.branch(branch).phase() == Phase::Ready
     }
 
     /// Returns whether every replica of `branch` is in-sync.

@@ -2,7 +2,7 @@
 
 use super::tracker::Change;
 use proto::text::format_date;
-use schema::alerts::Problem;
+use schema::rows::Problem;
 use serde_json::{Value, json};
 
 /// The most bytes of a title.

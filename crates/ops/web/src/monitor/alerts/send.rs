@@ -1,12 +1,13 @@
 //! Checks the settings of a target, and delivers messages over SMTP or HTTP. No error contains a secret.
 
 use super::message::{Message, shorten};
+use api::v1::AlertKind;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{self as smtp, Tls, TlsParameters};
 use lettre::{SmtpTransport, Transport};
-use schema::alerts::{AlertTarget, Protocol};
+use schema::rows::AlertTarget;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +28,8 @@ const NTFY_MAX: usize = 4000;
 const INSECURE: &str = "smtp+insecure";
 
 fn parse(target: &AlertTarget) -> Result<Uri, String> {
-    let schemes: &[&str] = match target.protocol {
-        Protocol::Email => &["smtp", "smtps", INSECURE],
+    let schemes: &[&str] = match target.kind() {
+        AlertKind::Email => &["smtp", "smtps", INSECURE],
         _ => &["http", "https"],
     };
     let uri: Uri = target.url.parse().map_err(|error| format!("the URL is malformed: {error}"))?;
@@ -60,27 +61,29 @@ pub fn origin(target: &AlertTarget) -> String {
 /// Returns the reason if a setting is missing, malformed or unsafe, or would have no effect.
 pub fn check(target: &AlertTarget) -> Result<(), String> {
     let uri = parse(target)?;
-    let AlertTarget { protocol, url, from, to, user, secret, ca_pem } = target;
+    let AlertTarget { url, from, to, user, secret, ca_pem, .. } = target;
     let is_plain = matches!(uri.scheme_str(), Some("http" | INSECURE));
     let has_path = uri.path().len() > 1;
-    let problem = match protocol {
+    let problem = match target.kind() {
         _ if !ca_pem.is_empty() && is_plain => "a certificate has no effect without TLS",
         _ if !ca_pem.is_empty() && authorities(target).is_empty() => "the certificate is not in PEM encoding",
-        Protocol::Email if has_path || url.contains(['@', '?', '#']) => {
+        AlertKind::Email if has_path || url.contains(['@', '?', '#']) => {
             "the URL of a mail server has only a host and a port; give the user and the password separately"
         }
-        Protocol::Email if from.is_empty() || to.is_empty() => "e-mail needs a sender and a recipient",
-        Protocol::Email if user.is_empty() != secret.is_empty() => "a login needs both a user and a password",
-        Protocol::Email if is_plain && !secret.is_empty() => "a password is never sent without TLS",
-        Protocol::Email => return compose(target, &Message::default()).map(drop),
+        AlertKind::Email if from.is_empty() || to.is_empty() => "e-mail needs a sender and a recipient",
+        AlertKind::Email if user.is_empty() != secret.is_empty() => {
+            "a login needs both a user and a password"
+        }
+        AlertKind::Email if is_plain && !secret.is_empty() => "a password is never sent without TLS",
+        AlertKind::Email => return compose(target, &Message::default()).map(drop),
         _ if !(from.is_empty() && to.is_empty() && user.is_empty()) => {
             "only e-mail has a sender, recipients and a user"
         }
         _ if !secret.bytes().all(|byte| byte.is_ascii_graphic()) => {
             "a token consists of ASCII characters without spaces"
         }
-        Protocol::Ntfy if uri.path().ends_with('/') => "the URL must end with the topic",
-        Protocol::Gotify if secret.is_empty() || url.contains(['?', '#']) => {
+        AlertKind::Ntfy if uri.path().ends_with('/') => "the URL must end with the topic",
+        AlertKind::Gotify if secret.is_empty() || url.contains(['?', '#']) => {
             "Gotify needs the URL of the server, and separately the token of an application"
         }
         _ => return Ok(()),
@@ -96,8 +99,8 @@ pub async fn send(target: AlertTarget, message: Message) -> Result<(), String> {
     let (done, result) = tokio::sync::oneshot::channel();
     let deliver = move || {
         platform::priority::lower();
-        let result = match target.protocol {
-            Protocol::Email => mail(&target, &message),
+        let result = match target.kind() {
+            AlertKind::Email => mail(&target, &message),
             _ => post(&target, &message),
         };
         let _ = done.send(result.map_err(|error| redact(&target, error)));
@@ -186,23 +189,23 @@ fn agent(target: &AlertTarget) -> ureq::Agent {
 }
 
 fn post(target: &AlertTarget, message: &Message) -> Result<(), String> {
-    let url = match target.protocol {
-        Protocol::Gotify => format!("{}/message", target.url.trim_end_matches('/')),
+    let url = match target.kind() {
+        AlertKind::Gotify => format!("{}/message", target.url.trim_end_matches('/')),
         _ => target.url.clone(),
     };
     let mut request = agent(target).post(url);
     if !target.secret.is_empty() {
-        request = match target.protocol {
-            Protocol::Gotify => request.header("x-gotify-key", target.secret.as_str()),
+        request = match target.kind() {
+            AlertKind::Gotify => request.header("x-gotify-key", target.secret.as_str()),
             _ => request.header("authorization", format!("Bearer {}", target.secret)),
         };
     }
-    let response = match target.protocol {
-        Protocol::Ntfy => request
+    let response = match target.kind() {
+        AlertKind::Ntfy => request
             .header("x-title", message.title())
             .header("x-priority", message.priority([3, 4, 5]).to_string())
             .send(shorten(&message.body(), NTFY_MAX)),
-        Protocol::Gotify => {
+        AlertKind::Gotify => {
             let priority = message.priority([4, 6, 9]);
             let body = json!({"title": message.title(), "message": message.body(), "priority": priority});
             request.content_type("application/json").send(body.to_string())
@@ -220,13 +223,13 @@ mod tests {
     use super::*;
     use std::io::{BufRead, BufReader, Read, Write};
 
-    fn target(protocol: Protocol, url: &str) -> AlertTarget {
-        AlertTarget { protocol, url: url.into(), secret: "s3cr3t".into(), ..AlertTarget::default() }
+    fn target(kind: AlertKind, url: &str) -> AlertTarget {
+        AlertTarget { kind: kind.into(), url: url.into(), secret: "s3cr3t".into(), ..AlertTarget::default() }
     }
 
     #[test]
     fn the_origin_omits_credentials_and_the_path() {
-        let webhook = |url: &str| target(Protocol::Webhook, url);
+        let webhook = |url: &str| target(AlertKind::Webhook, url);
         assert_eq!(
             origin(&webhook("https://ann:pw@chat.example:8443/hooks/x?y")),
             "https://chat.example:8443"
@@ -251,7 +254,7 @@ mod tests {
             from: "blockd@example.com".into(),
             to: vec!["Ann <ann@example.com>".into()],
             user: "ann".into(),
-            ..target(Protocol::Email, url)
+            ..target(AlertKind::Email, url)
         };
         check(&email("smtp://mail")).unwrap();
         for (target, reason) in [
@@ -259,9 +262,9 @@ mod tests {
             (email("smtp://ann:s3cr3t@mail"), "separately"),
             (AlertTarget { from: "a@b\r\nBcc: c@d".into(), ..email("smtp://mail") }, "address"),
             (AlertTarget { ca_pem: "x".into(), ..email("smtp://mail") }, "PEM"),
-            (AlertTarget { protocol: Protocol::Ntfy, ..email("https://ntfy/a") }, "only e-mail"),
-            (target(Protocol::Ntfy, "https://ntfy"), "topic"),
-            (target(Protocol::Gotify, "https://gotify/message?token=s3cr3t"), "separately"),
+            (AlertTarget { kind: AlertKind::Ntfy.into(), ..email("https://ntfy/a") }, "only e-mail"),
+            (target(AlertKind::Ntfy, "https://ntfy"), "topic"),
+            (target(AlertKind::Gotify, "https://gotify/message?token=s3cr3t"), "separately"),
         ] {
             let error = check(&target).unwrap_err();
             assert!(error.contains(reason) && !error.contains("s3cr3t"), "{error}");
@@ -270,7 +273,7 @@ mod tests {
     }
 
     /// Returns the request with which a test message reaches `path`.
-    fn request(protocol: Protocol, path: &str) -> String {
+    fn request(kind: AlertKind, path: &str) -> String {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}{path}", listener.local_addr().unwrap());
         let server = std::thread::spawn(move || {
@@ -282,17 +285,17 @@ mod tests {
             reader.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").unwrap();
             format!("{}\n\n{body}", head.join("\n"))
         });
-        post(&target(protocol, &url), &Message { cluster: "lab".into(), ..Message::default() }).unwrap();
+        post(&target(kind, &url), &Message { cluster: "lab".into(), ..Message::default() }).unwrap();
         server.join().unwrap()
     }
 
     #[test]
     fn ntfy_and_gotify_get_their_own_formats() {
-        let ntfy = request(Protocol::Ntfy, "/topic");
+        let ntfy = request(AlertKind::Ntfy, "/topic");
         for part in ["POST /topic ", "Bearer s3cr3t", "x-title: [blockd lab] Test", "\n\nCluster lab"] {
             assert!(ntfy.contains(part), "{ntfy}");
         }
-        let gotify = request(Protocol::Gotify, "/push/");
+        let gotify = request(AlertKind::Gotify, "/push/");
         for part in ["POST /push/message ", "x-gotify-key: s3cr3t", r#""message":"Cluster lab"#] {
             assert!(gotify.contains(part), "{gotify}");
         }

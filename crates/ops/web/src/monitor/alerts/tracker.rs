@@ -5,7 +5,7 @@
 use api::v1::{ClusterStatus, Finding, Grade, HealthCheck};
 use errors::health_codes;
 use proto::text::format_date;
-use schema::alerts::Problem;
+use schema::rows::Problem;
 use std::time::{Duration, Instant};
 
 /// A problem must last this long before it is announced. Restarts and elections cause shorter ones.

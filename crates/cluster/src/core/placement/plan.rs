@@ -1,0 +1,40 @@
+//! The placement of new chunks, as a command carries it.
+
+use crate::stored::{DriveGroup, PlanRuns};
+use proto::DriveId;
+
+/// The placement of new chunks: each chunk refers to a group of drives.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Plan {
+    /// The groups of drives. Within a group, the preferred node's drive comes first.
+    pub groups: Vec<Vec<DriveId>>,
+    /// For each new chunk, an index into `groups`.
+    pub chunks: Vec<u16>,
+}
+
+proto::impl_message!(plan: Plan {
+    1: message = plan.to_runs(), |runs: PlanRuns| *plan = Plan::from_runs(runs)?;
+});
+
+impl Plan {
+    fn to_runs(&self) -> PlanRuns {
+        let groups = self.groups.iter().map(|drives| DriveGroup { drives: drives.clone() }).collect();
+        // The limit on a run keeps a short, damaged entry from taking much memory.
+        let runs = self.chunks.chunk_by(|a, b| a == b).flat_map(|run| run.chunks(u8::MAX.into()));
+        let pair =
+            |run: &[u16]| (u32::from(run[0]), u32::try_from(run.len()).expect("longer runs were split"));
+        let (indexes, lengths) = runs.map(pair).unzip();
+        PlanRuns { groups, indexes, lengths }
+    }
+
+    fn from_runs(runs: PlanRuns) -> Option<Plan> {
+        if runs.indexes.len() != runs.lengths.len() {
+            return None;
+        }
+        let mut chunks = Vec::new();
+        for (index, length) in runs.indexes.into_iter().zip(runs.lengths) {
+            chunks.extend(std::iter::repeat_n(u16::try_from(index).ok()?, u8::try_from(length).ok()?.into()));
+        }
+        Some(Plan { groups: runs.groups.into_iter().map(|group| group.drives).collect(), chunks })
+    }
+}

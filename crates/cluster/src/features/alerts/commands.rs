@@ -1,0 +1,161 @@
+//! The commands for the targets of alerts, and for the problems that they know of.
+
+use super::{Leader, announced, targets, unknown_target};
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::commands::validate::check_name;
+use crate::registry::{Registry, View};
+use crate::state::MetaState;
+use crate::stored::{AlertTargetRemove, AlertTargetSet, AlertsAnnounced, Announced};
+use schema::refusal::{AdminRefusal, RecordRefusal};
+use schema::rows::NewEvent;
+use schema::v1::EventKind;
+
+/// The size limit of each command in bytes, which keeps its Raft entry and its row small.
+const COMMAND_MAX: usize = 256 << 10;
+
+pub(super) fn register(registry: &mut Registry<Leader>) {
+    registry.command::<AlertTargetSet>();
+    registry.command::<AlertTargetRemove>();
+    registry.command::<AlertsAnnounced>();
+}
+
+fn check_size(command: &impl prost::Message) -> Result<(), AdminRefusal> {
+    if command.encoded_len() > COMMAND_MAX {
+        let problem = "the settings or the open problems of an alert target may have 256 KiB".into();
+        return Err(RecordRefusal::Invalid { problem }.into());
+    }
+    Ok(())
+}
+
+impl Apply for AlertTargetSet {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let AlertTargetSet { name, target } = self;
+        check_name(name)?;
+        state.features.alerts.targets.insert(name.clone(), target.clone());
+        let text = format!("Set alert target {name} ({})", target.kind());
+        state.log_event(at, NewEvent::info(EventKind::AlertTargetSet, &text));
+        Ok(AdminResponse::Done)
+    }
+
+    fn check_proposal(&self, _: &View) -> Result<(), AdminRefusal> {
+        check_size(self)
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (format!("alert/{}", self.name), format!("kind={}", self.target.kind()))
+    }
+}
+
+impl Apply for AlertTargetRemove {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let name = &self.name;
+        if state.features.alerts.targets.remove(name).is_none() {
+            return Err(unknown_target(name));
+        }
+        state.features.alerts.announced.remove(name);
+        let text = format!("Removed alert target {name}");
+        state.log_event(at, NewEvent::info(EventKind::AlertTargetRemoved, &text));
+        Ok(AdminResponse::Done)
+    }
+
+    fn check_proposal(&self, _: &View) -> Result<(), AdminRefusal> {
+        check_size(self)
+    }
+
+    fn audit_text(&self) -> (String, String) {
+        (format!("alert/{}", self.name), String::new())
+    }
+}
+
+impl Apply for AlertsAnnounced {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
+        let name = &self.name;
+        let revision = announced(state, name).map_or(0, |row| row.revision);
+        if !targets(state).contains_key(name) || self.announced.revision != revision {
+            return Err(RecordRefusal::Conflict { key: format!("alert target {name}") }.into());
+        }
+        // Unlike a counter, the log index does not repeat if the target is removed and added again.
+        let row = Announced { revision: state.applied().0, ..self.announced.clone() };
+        state.features.alerts.announced.insert(name.clone(), row);
+        Ok(AdminResponse::Done)
+    }
+
+    fn check_proposal(&self, _: &View) -> Result<(), AdminRefusal> {
+        check_size(self)
+    }
+
+    fn request_text(&self, _: &MetaState) -> Option<String> {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::World;
+    use errors::ErrorCode;
+    use schema::rows::AlertTarget;
+    use schema::v1::AlertKind;
+
+    fn set() -> AlertTargetSet {
+        let target = AlertTarget { kind: AlertKind::Webhook.into(), ..AlertTarget::default() };
+        AlertTargetSet { name: "chat".into(), target }
+    }
+
+    fn remove() -> AlertTargetRemove {
+        AlertTargetRemove { name: "chat".into() }
+    }
+
+    /// Returns the new revision.
+    fn announce(world: &mut World, revision: u64) -> Result<u64, ErrorCode> {
+        let row = Announced { revision, ..Announced::default() };
+        world
+            .admin(AlertsAnnounced { name: "chat".into(), announced: row })
+            .map_err(|refusal| refusal.code())?;
+        Ok(announced(&world.state, "chat").unwrap().revision)
+    }
+
+    #[test]
+    fn a_late_announcement_overwrites_no_newer_one() {
+        let mut world = World::with_nodes(1);
+        world.admin(set()).unwrap();
+        let first = announce(&mut world, 0).unwrap();
+        assert_eq!(announce(&mut world, 0), Err(ErrorCode::RECORD_CHANGED));
+        announce(&mut world, first).unwrap();
+
+        world.admin(remove()).unwrap();
+        world.admin(set()).unwrap();
+        announce(&mut world, 0).unwrap();
+        assert_eq!(announce(&mut world, first), Err(ErrorCode::RECORD_CHANGED));
+    }
+
+    #[test]
+    fn a_removed_target_leaves_no_row() {
+        let mut world = World::with_nodes(1);
+        world.admin(set()).unwrap();
+        announce(&mut world, 0).unwrap();
+        world.admin(remove()).unwrap();
+        assert_eq!(announce(&mut world, 0), Err(ErrorCode::RECORD_CHANGED));
+        assert_eq!(announced(&world.state, "chat"), None);
+        assert_eq!(world.admin(remove()).unwrap_err().code(), ErrorCode::NOT_FOUND);
+    }
+}

@@ -1,0 +1,136 @@
+//! The command that creates a volume, which is either empty or a [clone](super::clone::commands).
+
+use super::clone::commands::sealed_point;
+use crate::core::commands::answer::AdminResponse;
+use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
+use crate::features::{keys, projects, snapshots};
+use crate::state::MetaState;
+use crate::stored::{ViewId, Volume, VolumeCreate};
+use proto::compat::FeatureLevel;
+use proto::{Geometry, Level, ScheduleId, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::rows::Placement;
+use schema::v1;
+
+/// The snapshot from which a new clone reads.
+struct Parent {
+    level: Level,
+    /// The source as the administrator has named it. For a fork point, that is the volume.
+    name: String,
+    is_fork_point: bool,
+}
+
+impl Parent {
+    /// Fails unless a clone of `size` bytes can be created from the snapshot.
+    fn find(state: &MetaState, view: ViewId, size: u64) -> Result<Parent, AdminRefusal> {
+        let ViewId { branch, generation } = view;
+        let snapshot = sealed_point(state, view.key())?;
+        let is_fork_point = snapshot.is_fork_point();
+        let name = if is_fork_point {
+            state.volumes[&snapshot.volume].name.clone()
+        } else {
+            state.snapshot_name(branch, generation)
+        };
+        if size < snapshot.size {
+            return Err(AdminRefusal::CloneSmaller { name, size: snapshot.size, to: size });
+        }
+        Ok(Parent { level: Level { branch, generation, size: snapshot.size }, name, is_fork_point })
+    }
+}
+
+/// The settings of a new volume that depend on the state in which its command is applied.
+struct Checked {
+    parent: Option<Parent>,
+    geometry: Geometry,
+    placement: Placement,
+    policy: Option<ScheduleId>,
+}
+
+impl VolumeCreate {
+    fn check(&self, state: &MetaState) -> Result<Checked, AdminRefusal> {
+        if state.header.cluster.is_none() {
+            return Err(AdminRefusal::NoCluster);
+        }
+        projects::check_new_name(state, &self.name)?;
+        check_size(self.geometry.size)?;
+        if self.parent.is_none() {
+            check_chunk_shift(self.geometry.chunk_shift)?;
+        }
+        let copies = self.class.copies();
+        check_copies(copies, self.class.min_in_sync())?;
+        // A client that repeats a creation must learn that the volume exists, even if that has used the quota up.
+        if state.volume_named(&self.name).is_some() {
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: self.name.clone() });
+        }
+
+        let parent = self.parent.map(|view| Parent::find(state, view, self.geometry.size)).transpose()?;
+        let mut geometry = self.geometry;
+        if let Some(view) = self.parent {
+            geometry.chunk_shift = state.branches[&view.branch].geometry.chunk_shift;
+        }
+        let inherited = || self.parent.map(|view| state.branch_placement(view.branch));
+        let placement = self.placement.clone().or_else(inherited).unwrap_or_default();
+        if !placement.is_default() {
+            state.check_placement(&placement, copies)?;
+        }
+
+        let policy = self.policy.as_ref().map(|name| snapshots::find_policy(state, name)).transpose()?;
+        let reserved =
+            policy.map_or(0, |policy| snapshots::max_snapshots(snapshots::policies(state)[&policy]));
+        projects::check_creation(state, self, &placement, reserved)?;
+
+        // A drive may have been retired or have changed pools since the leader made the plan.
+        state.check_plan(&self.plan, geometry.chunks(), copies)?;
+        state.check_plan_in(&self.plan, &placement)?;
+        Ok(Checked { parent, geometry, placement, policy })
+    }
+}
+
+impl Apply for VolumeCreate {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let Checked { parent, geometry, placement, policy } = self.check(state)?;
+
+        state.header.last_volume += 1;
+        let volume = VolumeId(state.header.last_volume);
+        let link = parent.as_ref().map(|parent| parent.level);
+        let branch = state.add_branch(at, volume, geometry, self.class, link, &self.plan);
+        let name = self.name.clone();
+        state.volumes.insert(volume, Volume { name: name.clone(), branch, created_ms: at });
+        state.index.volume_names.insert(name.clone(), volume);
+        state.set_initial_placement(volume, placement);
+        if let Some(key) = &self.key {
+            keys::store_key(state, key);
+            state.bind_key(branch, Some(key.id));
+        }
+
+        if let Some(parent) = parent {
+            if parent.is_fork_point {
+                // The parent link now retains the generation, so the retention lists do not change.
+                state.remove_snapshot(parent.level.branch, parent.level.generation);
+            }
+            state.log_event(at, EventKind::VolumeCloned { name, from: parent.name });
+        } else {
+            state.log_event(at, EventKind::VolumeCreated { name, size: geometry.size });
+        }
+        state.assign_creator(at, branch, &self.plan);
+        projects::catalog_created(state, at, volume, self);
+        if let Some(policy) = policy {
+            snapshots::apply_policy_attach(state, at, policy, volume)
+                .expect("a new volume has no quota of its own");
+        }
+        Ok(AdminResponse::of(&v1::VolumeCreated { id: volume.0 }))
+    }
+
+    fn level(&self) -> FeatureLevel {
+        let initial = self.config.initial.iter().map(|initial| initial.property);
+        projects::level_of(self.config.local.keys().copied().chain(initial))
+    }
+}
