@@ -24,6 +24,8 @@ const ID_EPOCH_SECS: u64 = 1_577_836_800;
 const ENTRIES_PER_SECOND_LOG2: u32 = 20;
 /// Fewer than 2^8 volumes or branches are assumed per second on average.
 const BRANCHES_PER_SECOND_LOG2: u32 = 8;
+/// Less than one job is assumed per second on average. Administrators type these IDs, which then have nine digits.
+const JOBS_PER_SECOND_LOG2: u32 = 0;
 /// The age that is assumed for a backup if the date gives no bound: a little more than a year.
 const ASSUMED_AGE_SECS: u64 = 1 << 25;
 /// The maximum number of nodes assumed to have been added since the backup.
@@ -145,6 +147,8 @@ impl MetaState {
         header.last_branch = lost.branches.last;
         header.last_incarnation = lost.incarnations.last;
         header.last_volume = above(header.last_volume, BRANCHES_PER_SECOND_LOG2);
+        // Pins and snapshots are named after jobs, and a client may still be following a job of the lost metadata.
+        header.last_job = above(header.last_job, JOBS_PER_SECOND_LOG2);
         header.applied = LogIndex(above(header.applied.0, ENTRIES_PER_SECOND_LOG2));
         header.lineage = (header.lineage + 1).min(LINEAGE_MAX);
         lost
@@ -189,5 +193,24 @@ impl MetaState {
             name.push('x');
         }
         name
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use schedule::calendar::DAY;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    #[test]
+    fn each_restore_of_a_backup_skips_the_job_ids_that_were_issued_since() {
+        let mut backup = MetaState::new();
+        backup.header.last_job = 7;
+        let first = backup.clone().restored(NOW_MS).header.last_job;
+        let second = backup.restored(NOW_MS + DAY).header.last_job;
+        assert!(first > 1_000_000, "{first}");
+        assert!(second > first + 50_000, "{second} leaves no room for a day's jobs after {first}");
+        assert_eq!(second.to_string().len(), 9);
     }
 }
