@@ -460,6 +460,8 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
     let end = |task: &mut Task| {
         task.set_state(state);
         task.failure = failure.clone().map(ErrorDetail::from);
+        // Every daemon receives the ended tasks with each change of the state, so they must be small.
+        task.checkpoint = None;
     };
     job.write(commit, end).await?;
     match failure {
