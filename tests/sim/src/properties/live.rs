@@ -2,6 +2,7 @@
 //! completes without an operator.
 //! Drives that were full accept writes again once space is freed.
 
+use crate::cluster::metad::assert_loadable;
 use crate::counts::Property;
 use crate::workload::driver::RequestKind;
 use crate::workload::guest::ClientState;
@@ -123,6 +124,7 @@ impl World {
             .sum();
         if left == 0 {
             self.check_all_stores();
+            assert_loadable(&self.metad.state);
             self.phase = Phase::Done;
         } else if self.now > until {
             self.fail("LIVE", format!("{left} of the final requests have not completed"));

@@ -17,6 +17,7 @@ mod faults;
 mod truth;
 mod workload;
 
+use crate::cluster::metad::assert_loadable;
 use crate::rng::Rng;
 use crate::world::Failure;
 use proto::Span;
@@ -57,6 +58,7 @@ pub fn run(seed: u64, steps: bool) -> Outcome {
                 break;
             }
         }
+        assert_loadable(&cluster.state);
     }));
     let assertion = result.is_err().then(crate::run::last_assertion);
     Outcome { failure: cluster.truth.failure.or(assertion), coverage: cluster.truth.coverage }

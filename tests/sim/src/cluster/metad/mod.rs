@@ -163,6 +163,11 @@ pub fn inputs_for(token: Token) -> Inputs {
     inputs
 }
 
+/// Panics unless a restarted metad could load the state. A run itself never decodes a row.
+pub fn assert_loadable(state: &MetaState) {
+    MetaState::load(state.rows()).expect("the stored rows are readable and consistent");
+}
+
 impl Metad {
     pub fn new(scenario: &Scenario, rng: Rng) -> Metad {
         Metad {
