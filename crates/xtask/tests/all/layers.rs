@@ -59,3 +59,23 @@ fn no_feature_adds_methods_to_the_core() -> Result<()> {
     }
     Ok(())
 }
+
+/// The core reaches the features only through its hooks, and through the forwarding methods in `state.rs` and `service.rs`.
+#[test]
+fn the_core_names_no_feature() -> Result<()> {
+    let core = workspace_root().join("crates/cluster/src/core");
+    for path in files_below(&core)? {
+        // Tests need the features' commands in order to create volumes and snapshots.
+        if path.strip_prefix(&core)?.iter().any(|part| part == "tests" || part == "tests.rs") {
+            continue;
+        }
+        let text = fs::read_to_string(&path)?;
+        let mut code = text.lines().take_while(|line| *line != "mod tests {");
+        ensure!(
+            !code.any(|line| line.contains("features::")),
+            "{} names a feature; announce a `Fact`, or add a forwarding method to state.rs",
+            path.display()
+        );
+    }
+    Ok(())
+}
