@@ -2510,6 +2510,9 @@ pub struct Definition {
     /// Its quotas, and the values that it passes on to volumes.
     #[prost(message, required, tag = "1")]
     pub properties: ::schema::properties::Properties,
+    /// The number of the cluster's latest job when it was created. Only later jobs can belong to a project.
+    #[prost(uint64, required, tag = "2")]
+    pub created_after_job: u64,
 }
 impl ::prost::Name for Definition {
     const NAME: &'static str = "Definition";

@@ -318,6 +318,31 @@ fn data_neither_enters_nor_leaves_the_project() {
 }
 
 #[test]
+fn a_project_sees_no_job_of_a_deleted_project_with_its_name() {
+    let mut fleet = Fleet::new(3);
+    fleet.code(row_request("r", &RepositoryConfig::default())).unwrap();
+    fleet.code(row_request("node-1", &DaemonStatus::default())).unwrap();
+    for own_job in [1, 2] {
+        fleet.define(Owner::Project, "lab", "").unwrap();
+        fleet.create_with("lab/db", 8, "").unwrap();
+        fleet.code(backup_request("lab/db")).unwrap();
+        fleet.code(cancel_request(proto::JobId(own_job))).unwrap();
+        // A project that is only changed keeps its jobs.
+        fleet.define(Owner::Project, "lab", "copies=2").unwrap();
+
+        fleet.caller = Some(member());
+        let listed = Vec::from_iter(fleet.read(rpc::ListJobs).jobs.iter().map(|job| job.id));
+        assert_eq!(listed, [own_job]);
+        let first = fleet.code(Request::new(rpc::ShowJob, v1::ShowJobRequest { id: 1 }));
+        assert_eq!(first, if own_job == 1 { Ok(()) } else { Err(ErrorCode::FORBIDDEN) });
+
+        fleet.caller = None;
+        fleet.code(delete_request("lab/db", true, false)).unwrap();
+        fleet.undefine(Owner::Project, "lab").unwrap();
+    }
+}
+
+#[test]
 fn totals_count_only_the_volumes_of_the_project() {
     let mut fleet = site();
     fleet.caller = Some(member());

@@ -155,6 +155,11 @@ impl<'a> Scope<'a> {
 
     /// Returns whether the job belongs to the caller's project.
     pub(crate) fn has_job(&self, state: &MetaState, job: JobId) -> bool {
+        // Jobs outlive their project, and another tenant may have got its name since.
+        let project = self.rights.project.as_deref().and_then(|name| state.project(name));
+        if project.is_some_and(|project| job.0 <= project.created_after_job) {
+            return false;
+        }
         state.jobs().get(&job).is_some_and(|row| jobs::type_of(row).is_visible(state, row, self))
     }
 

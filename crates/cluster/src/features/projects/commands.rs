@@ -94,7 +94,10 @@ impl Apply for DefinitionSet {
             check_all_encrypted(state, &name)?;
         }
         if old.as_ref() != Some(&properties) {
-            state.features.projects.definitions_mut(owner).insert(name.clone(), Definition { properties });
+            let existing = state.features.projects.definitions(owner).get(&name);
+            let created_after_job = existing.map_or(state.header().last_job, |row| row.created_after_job);
+            let row = Definition { properties, created_after_job };
+            state.features.projects.definitions_mut(owner).insert(name.clone(), row);
             definitions_changed(
                 state,
                 at,
