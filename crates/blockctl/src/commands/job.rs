@@ -246,9 +246,10 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
 }
 
 fn has_succeeded(job: &v1::Job) -> bool {
-    // A verification is done even if it has found damage.
-    let is_damaged = job.result::<Verification>().is_some_and(|found| !found.is_ok());
-    job.state() == v1::JobState::Done && !is_damaged
+    // A verification is done even if it has found damage, and a result that cannot be read proves nothing.
+    let may_be_damaged =
+        job.kind() == v1::JobKind::Verify && !job.result::<Verification>().is_some_and(|found| found.is_ok());
+    job.state() == v1::JobState::Done && !may_be_damaged
 }
 
 async fn wait_for_all(control: &Control, timeout: Duration) -> Result<Output> {
