@@ -1,4 +1,4 @@
-//! What a feature implements, what it may borrow, and how it registers its calls, commands and jobs.
+//! What a feature implements, what it may borrow, and how it registers its calls, commands, jobs and actions.
 
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::answer::AdminResponse;
@@ -6,6 +6,7 @@ use crate::core::commands::op::{Apply, Op};
 use crate::core::hooks::Hooks;
 use crate::core::jobs::JobType;
 use crate::core::leader::{Core, Notice};
+use crate::core::schedules::action::{Action, Run, Slot};
 use crate::features::Features;
 use crate::state::MetaState;
 use proto::Time;
@@ -17,7 +18,7 @@ use std::sync::LazyLock;
 
 /// The part of the leader that one feature owns. Its fields are volatile, and private to the feature's folder.
 pub(crate) trait Feature {
-    /// Registers the feature's calls, commands, types of job and hooks, once per process.
+    /// Registers the feature's calls, commands, types of job, actions and hooks, once per process.
     fn register(registry: &mut Registry<Self>)
     where
         Self: Sized;
@@ -43,7 +44,7 @@ pub(crate) trait Feature {
 pub(crate) enum Phase {
     /// Continues the calls that the feature has kept. It precedes the timers, so a client's seal comes before theirs.
     Requests,
-    /// Runs schedules and expiries. It is skipped while the metadata may be older than the drives.
+    /// Runs expiries, right after the scheduler. Both are skipped while the metadata may be older than the drives.
     Timers,
     /// Frees space on full drives, after the expiries have had their turn. It is skipped together with `Timers`.
     Relief,
@@ -102,6 +103,16 @@ impl Handler {
     }
 }
 
+type EncodedRun = Box<dyn Fn(&mut Features, &mut Context, &Slot) -> Run + Send + Sync>;
+
+/// The items of one implementation of [`Action`].
+pub(crate) struct ActionType {
+    pub needs_trusted_clock: bool,
+    /// Decodes the action of the slot's schedule, and runs it.
+    pub run: EncodedRun,
+    pub proposed: fn(&mut Context, &Op),
+}
+
 /// The functions that decode an open set of messages, by the messages' names without their packages.
 type Decoders<T> = BTreeMap<&'static str, fn(&Any) -> Option<T>>;
 
@@ -116,6 +127,8 @@ pub(crate) struct Registered {
     pub hooks: Vec<&'static dyn Hooks>,
     pub commands: Decoders<Op>,
     jobs: Decoders<Box<dyn JobType>>,
+    /// By the full names of their messages.
+    actions: BTreeMap<String, ActionType>,
 }
 
 impl Registered {
@@ -125,6 +138,10 @@ impl Registered {
 
     pub fn decode_job(&self, work: &Any) -> Option<Box<dyn JobType>> {
         decode(&self.jobs, work)
+    }
+
+    pub fn action(&self, action: &Any) -> Option<&ActionType> {
+        self.actions.get(action.type_name())
     }
 }
 
@@ -189,6 +206,18 @@ impl<'a, F: 'static> Registry<'a, F> {
     pub fn job<J: JobType + prost::Name + Default + 'static>(&mut self) {
         let earlier = self.all.jobs.insert(J::NAME, |work| Some(Box::new(work.get::<J>()?)));
         assert!(earlier.is_none(), "{} is registered twice", J::NAME);
+    }
+
+    /// Registers an action for schedules.
+    pub fn action<A: Action<Owner = F>>(&mut self) {
+        let part = self.part;
+        let run: EncodedRun = Box::new(move |features, cx, slot| {
+            let action = cx.state.schedules[&slot.schedule].action.get::<A>();
+            action.expect("the row was decoded strictly").run(part(features), cx, slot)
+        });
+        let action = ActionType { needs_trusted_clock: A::NEEDS_TRUSTED_CLOCK, run, proposed: A::proposed };
+        let earlier = self.all.actions.insert(A::full_name(), action);
+        assert!(earlier.is_none(), "{} is registered twice", A::NAME);
     }
 
     /// Lets the feature take part in the core's commands.

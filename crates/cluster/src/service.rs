@@ -297,6 +297,8 @@ impl Service {
         self.core.maintain_damage(state);
         if !self.core.rollback.holds_timers(self.core.now, state) {
             self.core.maintain_consolidations(state);
+            let features = &mut self.features;
+            self.core.maintain_schedules(state, &mut |action, cx, slot| (action.run)(features, cx, slot));
             self.maintain_features(state, Phase::Timers);
             self.maintain_features(state, Phase::Relief);
             self.core.maintain_auto_balance(state);

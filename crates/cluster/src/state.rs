@@ -385,6 +385,12 @@ impl MetaState {
         rewind::history(self, volume)
     }
 
+    /// Identifies the volumes on which a schedule runs together with this one, such as the disks of a guest. The last
+    /// part is the group's name.
+    pub(crate) fn volume_group(&self, volume: VolumeId) -> Option<(Option<&str>, Option<&str>, &str)> {
+        rewind::rewind_group(self, volume)
+    }
+
     /// Removes sealed points.
     pub(crate) fn drop_points(&mut self, views: &[(BranchId, Generation)]) {
         rewind::drop_points(self, views);

@@ -111,7 +111,8 @@ pub struct ScheduleRow {
     /// These define the time slots. A time that several of them match is one slot.
     #[prost(message, repeated, tag = "2")]
     pub times: ::prost::alloc::vec::Vec<::schedule::Schedule>,
-    /// Runs are delayed by up to this many milliseconds, by an amount that depends on the volume.
+    /// Runs are delayed by up to this many milliseconds, by an amount that depends on the volume. For a run for the whole
+    /// cluster, it depends on `name`.
     #[prost(uint64, required, tag = "3")]
     pub jitter_ms: u64,
     /// Which results of the runs are retained.
@@ -123,6 +124,9 @@ pub struct ScheduleRow {
     /// When the schedule was created.
     #[prost(uint64, required, tag = "6")]
     pub created_ms: u64,
+    /// The volumes that a run for the whole cluster works on. Unset if they are attached, or if the action finds them.
+    #[prost(message, optional, tag = "7")]
+    pub selection: ::core::option::Option<Selection>,
 }
 impl ::prost::Name for ScheduleRow {
     const NAME: &'static str = "ScheduleRow";
@@ -132,6 +136,26 @@ impl ::prost::Name for ScheduleRow {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.ScheduleRow".into()
+    }
+}
+/// The volumes that match at the time of a run.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct Selection {
+    /// A volume's name must match one of these, unless there are none. See `matches_pattern`.
+    #[prost(string, repeated, tag = "1")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A volume's labels must match this selector.
+    #[prost(string, optional, tag = "2")]
+    pub selector: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Selection {
+    const NAME: &'static str = "Selection";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.Selection".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.Selection".into()
     }
 }
 /// The periods between the jumps of the cluster's wall clock.

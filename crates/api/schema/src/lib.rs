@@ -40,6 +40,7 @@ pub mod reflect;
 pub mod refusal;
 pub mod request;
 pub mod roles;
+mod schedules;
 pub mod selector;
 pub mod strict;
 pub mod table;

@@ -32,11 +32,6 @@ pub(crate) enum Fact<'a> {
         volume: VolumeId,
         origin: RunOrigin,
     },
-    /// The seal of a scheduled snapshot is being aborted.
-    RunAborted {
-        volume: VolumeId,
-        origin: RunOrigin,
-    },
     /// A client has closed one of the volume's snapshots.
     ReaderLeft {
         at: u64,

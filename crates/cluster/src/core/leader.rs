@@ -20,6 +20,7 @@ use crate::core::placement::planner::Planner;
 use crate::core::placement::reservations::Reservations;
 use crate::core::recovery::requests::InventoryRequests;
 use crate::core::recovery::verify::Verifications;
+use crate::core::schedules::scheduler::Scheduler;
 use crate::core::sessions::watch::Watch;
 use crate::service::ServiceEffect;
 use crate::state::MetaState;
@@ -96,6 +97,7 @@ pub(crate) struct Core {
     pub(crate) pacing: Pacing,
     pub(super) seals: SealTracker,
     pub(crate) freezes: Freezes,
+    pub(super) scheduler: Scheduler,
     /// For each volume with a rewind history, the first member of the group with which its point was last proposed.
     pub(crate) proposed_with: BTreeMap<proto::VolumeId, proto::VolumeId>,
     pub(crate) dry_runs: DryRuns,
@@ -124,6 +126,7 @@ impl Core {
         self.resyncs = Resyncs::default();
         self.planner = Planner::default();
         self.pacing = Pacing::default();
+        self.scheduler = Scheduler::default();
         self.consolidations = Consolidations::default();
         self.reservations = Reservations::default();
         self.clocks = Clocks::default();
@@ -174,6 +177,7 @@ impl Core {
             self.watch.next_wake(),
             self.seals.next_wake(),
             self.freezes.next_wake(),
+            self.scheduler.next_wake(),
             self.consolidations.next_wake(),
             self.uptime.next_wake(),
             self.mounts.next_wake(),
@@ -185,6 +189,9 @@ impl Core {
     pub(crate) fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
         let internal = self.end_internal(proposal);
         self.seals.ended(proposal);
+        if let Some(ProposalKey::Schedule(volume, id)) = internal {
+            self.scheduler.applied((volume, id), &response);
+        }
         if let Some(key) = internal {
             self.notices.push_back(Notice::Applied { key, response: response.clone() });
         }

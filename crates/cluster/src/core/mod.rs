@@ -10,6 +10,7 @@ pub(crate) mod leader;
 pub mod membership;
 pub mod placement;
 pub mod recovery;
+pub mod schedules;
 pub mod sessions;
 pub mod tables;
 

@@ -51,8 +51,8 @@ pub(crate) enum ProposalKey {
     Evict,
     /// The move of an expired volume to the trash.
     Expire(proto::VolumeId),
-    /// A run of a policy on this volume and the rest of its group.
-    PolicyRun(proto::VolumeId, ScheduleId),
+    /// A run of a schedule on this volume and the rest of its group, or on the whole cluster.
+    Schedule(proto::VolumeId, ScheduleId),
     /// The rewind points of this volume and the rest of its group.
     HistoryRecord(proto::VolumeId),
     /// The extension of the rewind points of idle volumes.

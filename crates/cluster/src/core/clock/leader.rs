@@ -1,7 +1,7 @@
 //! The leader's clocks: it counts the cluster's uptime (`core/clock/`), and checks its wall clock against
 //! those that nodes send in heartbeats.
 //!
-//! Snapshot policies follow the calendar, so they pause while the leader's clock differs from the nodes'
+//! Schedules follow the calendar, so they pause while the leader's clock differs from the nodes'
 //! median, or while no node has reported. Administrative requests are always executed. Consistency never
 //! depends on these clocks.
 

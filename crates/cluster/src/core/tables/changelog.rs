@@ -36,7 +36,7 @@ pub enum Change {
     Branch(BranchId),
     /// A setting of the cluster has changed.
     Settings,
-    /// A policy was attached, detached or run.
+    /// A schedule was changed, attached, detached or run, or a hold has changed.
     Policies,
     /// The limits on the I/O of some volume may have changed.
     Limits,

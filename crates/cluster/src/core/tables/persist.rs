@@ -12,7 +12,7 @@ use crate::state::MetaState;
 use crate::stored::{BranchJob, DECODER, Header, MoveJob, SnapshotState, Volume};
 use prost::Message;
 use proto::work::Unit;
-use proto::{BranchId, DriveId, ScheduleId, VolumeId, compat};
+use proto::{BranchId, DriveId, VolumeId, compat};
 use schema::strict::Unreadable;
 use schema::table::{Key, KeyChange, Persistent, Row};
 use std::collections::BTreeSet;
@@ -164,11 +164,7 @@ impl MetaState {
         if !self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume))).all(own) {
             return Err(LoadError::Inconsistent("a volume has no branch"));
         }
-        let attached =
-            |(v, s): &(VolumeId, ScheduleId)| self.any_volume(*v).is_some() && self.schedules.contains_key(s);
-        if !self.schedule_runs.keys().all(attached) {
-            return Err(LoadError::Inconsistent("a run refers to a missing volume or schedule"));
-        }
+        self.verify_schedules().map_err(LoadError::Inconsistent)?;
         if self.frozen.keys().any(|b| !self.branches.contains_key(b)) {
             return Err(LoadError::Inconsistent("a frozen branch does not exist"));
         }

@@ -10,21 +10,17 @@ mod tests;
 pub(crate) use calls::require_erase_if_safety;
 pub(crate) use commands::{apply_snapshot_delete, check_snapshots_allow_delete, forget_snapshots};
 pub(crate) use policy::commands::{apply_policy_attach, forget_policies, max_snapshots, quota_demand};
-pub use policy::commands::{check_quota, find_policy, policies, policies_of, policy_bindings, quota};
+pub use policy::commands::{check_quota, find_policy, policies, policies_of, quota};
 
-use crate::core::calls::ids::ProposalKey;
-use crate::core::commands::answer::Response;
 use crate::core::hooks::{Fact, Hooks};
-use crate::core::leader::Notice;
-use crate::registry::{Context, Feature, Phase, Registry, View};
+use crate::registry::{Feature, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
     PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, SnapshotDelete,
-    SnapshotLabel, SnapshotProtect, SnapshotRename,
+    SnapshotLabel, SnapshotProtect, SnapshotRename, TakeSnapshots,
 };
-use policy::PolicyScheduler;
-use policy::commands::{check_snapshot_bound, on_run_aborted, on_run_sealed};
-use proto::{Time, VolumeId};
+use policy::commands::{check_snapshot_bound, on_run_sealed};
+use proto::VolumeId;
 use schema::refusal::AdminRefusal;
 use schema::table::Table;
 use schema::v1::HealthCheck;
@@ -39,9 +35,7 @@ schema::tables! {
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
-pub(crate) struct Leader {
-    runs: PolicyScheduler,
-}
+pub(crate) struct Leader;
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
@@ -55,36 +49,14 @@ impl Feature for Leader {
         registry.command::<PolicyDetach>();
         registry.command::<PolicyRun>();
         registry.command::<QuotaSet>();
+        registry.action::<TakeSnapshots>();
         registry.hooks(&Reactions);
         calls::register(registry);
         policy::calls::register(registry);
     }
 
-    fn maintain(&mut self, cx: &mut Context, phase: Phase) {
-        if phase == Phase::Timers {
-            self.runs.maintain(cx);
-        }
-    }
-
-    fn next_wake(&self) -> Time {
-        self.runs.next_wake()
-    }
-
-    fn notice(&mut self, _: &mut Context, notice: &Notice) {
-        match notice {
-            Notice::BecameLeader => self.runs = PolicyScheduler::default(),
-            Notice::Applied {
-                key: ProposalKey::PolicyRun(volume, policy),
-                response: Response::Admin(result),
-            } => {
-                self.runs.decided((*volume, *policy), result.as_ref().err());
-            }
-            _ => {}
-        }
-    }
-
     fn health(&self, view: &View, checks: &mut Vec<HealthCheck>) {
-        self.runs.run_checks(view, checks);
+        policy::run_checks(view, checks);
         policy::future_snapshot_check(view, checks);
     }
 }
@@ -108,10 +80,8 @@ impl Hooks for Reactions {
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        match fact {
-            Fact::RunSealed { at, volume, origin } => on_run_sealed(state, at, volume, origin),
-            Fact::RunAborted { volume, origin } => on_run_aborted(state, volume, origin),
-            _ => {}
+        if let Fact::RunSealed { at, volume, origin } = fact {
+            on_run_sealed(state, at, volume, origin);
         }
     }
 }

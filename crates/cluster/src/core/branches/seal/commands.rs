@@ -242,7 +242,7 @@ impl MetaState {
                 names.push(self.snapshot_name(branch, seal.generation));
             }
             if let Some((volume, origin)) = run {
-                self.announce(Fact::RunAborted { volume, origin });
+                self.release_slot(volume, origin);
             }
             self.remove_snapshot(branch, seal.generation);
             self.views_changed(branch);

@@ -1,6 +1,7 @@
 //! The handlers of the calls for snapshot policies and snapshot quotas.
 
 use super::commands::{RETAINED_MAX, SCHEDULES_MAX, check_policy, find_policy, policies};
+use super::policy_view;
 use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
@@ -57,7 +58,7 @@ fn list(view: &View, call: &Call, request: v1::ListPoliciesRequest) -> Result<v1
     let chosen = policies(view.state).into_iter().filter(|(id, _)| only.is_none_or(|only| only == *id));
     let mut response = v1::Policies::default();
     for (id, row) in chosen {
-        let mut policy = view.features.snapshots.runs.policy_view(view, id, row);
+        let mut policy = policy_view(view, id, row);
         // Every project may use a policy, but sees only its own volumes in it.
         policy.volumes.retain(|volume| call.contains(&volume.name));
         response.policies.push(policy);

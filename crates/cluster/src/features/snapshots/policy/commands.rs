@@ -1,13 +1,11 @@
-//! Snapshot policies and snapshot quotas. The leader decides when a policy is due (`features/snapshots/policy/`).
+//! Snapshot policies and snapshot quotas.
 //!
-//! A policy is a schedule whose action is [`TakeSnapshots`]. Its *binding* to a volume is a [`ScheduleRun`].
+//! A policy is a [schedule](crate::core::schedules) whose action is [`TakeSnapshots`]. Expired snapshots are deleted by
+//! the command that seals the newer one. A policy counts and deletes only its own snapshots, and spares those that are
+//! protected, in use or have clones.
 //!
-//! Each run names its *slot*, the scheduled time. Only a slot later than the last one is run, so a duplicate
-//! or delayed run has no effect. Expired snapshots are deleted by the command that seals the newer one. A
-//! policy counts and deletes only its own snapshots, and spares those that are protected, in use or have clones.
-//!
-//! Slots are dates, so a jump of the wall clock affects them. A last slot that lies in the future does not stop
-//! the policy. Retention ignores snapshots that are dated in the future, and pauses after a jump.
+//! Slots are dates, so a jump of the wall clock affects them. Retention ignores snapshots that are dated in the future,
+//! and pauses after a jump.
 //!
 //! A quota reserves space for the snapshots that the attached policies will eventually retain, unless it is
 //! `manual_only`. Attaching a policy or taking a manual snapshot is refused if it would break that
@@ -15,25 +13,23 @@
 //! against [`SYSTEM_SNAPSHOTS_MAX`] instead.
 
 use crate::core::branches::seal::commands::SnapshotOwner;
-use crate::core::clock::is_in_future;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::sessions::in_use::Part;
-use crate::core::tables::changelog::Change;
 use crate::features::projects;
 use crate::state::MetaState;
 use crate::stored::{
-    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, RunOrigin,
-    ScheduleRun, Snapshot, SnapshotState, TakeSnapshots,
+    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, RunOrigin, Snapshot,
+    SnapshotState, TakeSnapshots,
 };
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, ScheduleId, VolumeId};
 use schedule::{Moment, Retention, Schedule};
 use schema::event::EventKind;
+use schema::marks;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::ScheduleRow;
-use schema::{Any, marks};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of schedules in one policy.
@@ -46,13 +42,6 @@ pub const SYSTEM_SNAPSHOTS_MAX: usize = 2000;
 const NAME_SUFFIX_LEN: usize = 16;
 /// The maximum number of names listed in a refusal.
 const NAMES_SHOWN_MAX: usize = 10;
-
-impl ScheduleRun {
-    /// Returns whether a slot is still to be run when the wall clock shows `wall_ms`.
-    pub fn may_run(&self, slot_ms: u64, wall_ms: u64) -> bool {
-        slot_ms > self.last_slot_ms || (slot_ms <= wall_ms && is_in_future(self.last_slot_ms, wall_ms))
-    }
-}
 
 impl Apply for PolicyCreate {
     type Output = Decision;
@@ -67,16 +56,12 @@ impl Apply for PolicyCreate {
         if find_policy(state, name).is_ok() {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Policy, name: name.clone() });
         }
-        let row = ScheduleRow {
-            name: name.clone(),
-            times: self.schedules.clone(),
+        let action = TakeSnapshots { max_snapshots: self.max_snapshots };
+        state.put_schedule(ScheduleRow {
             jitter_ms: self.jitter_ms,
             keep: self.retention,
-            action: Any::of(&TakeSnapshots { max_snapshots: self.max_snapshots }),
-            created_ms: at,
-        };
-        state.header.last_schedule += 1;
-        state.schedules.insert(ScheduleId(state.header.last_schedule), row);
+            ..ScheduleRow::new(name, self.schedules.clone(), &action, at)
+        });
         state.log_event(at, EventKind::PolicyCreated { name: name.clone() });
         Ok(AdminResponse::Done)
     }
@@ -99,10 +84,7 @@ impl Apply for PolicyDelete {
             return Err(AdminRefusal::PolicyInUse { name, volumes });
         }
         // Volumes in the trash lose the policy, and will not have it if they are restored.
-        for volume in policy_volumes(state, id).collect::<Vec<_>>() {
-            state.schedule_runs.remove(&(volume, id));
-        }
-        state.schedules.remove(&id);
+        state.remove_schedule(id);
         state.log_event(at, EventKind::PolicyDeleted { name });
         Ok(AdminResponse::Done)
     }
@@ -130,7 +112,7 @@ pub(crate) fn apply_policy_attach(
 ) -> Decision {
     let policy = require_policy(state, id)?;
     let name = state.live_name(volume)?;
-    if state.schedule_runs.contains_key(&(volume, id)) {
+    if state.schedule_run(id, volume).is_some() {
         return Ok(AdminResponse::Done);
     }
     if let Some(quota) = state.features.snapshots.quotas.get(&volume).filter(|q| !q.manual_only) {
@@ -142,11 +124,7 @@ pub(crate) fn apply_policy_attach(
         }
     }
     let policy = policy.name.clone();
-    // Slots before the attachment do not count as missed.
-    let binding =
-        ScheduleRun { attached: state.applied(), last_run_ms: None, last_slot_ms: at, previous_slot_ms: at };
-    state.schedule_runs.insert((volume, id), binding);
-    state.record_change(Change::Policies);
+    state.attach_schedule(at, id, volume);
     state.log_event(at, EventKind::PolicyAttached { policy, name });
     Ok(AdminResponse::Done)
 }
@@ -162,10 +140,9 @@ impl Apply for PolicyDetach {
         let PolicyDetach { policy: id, volume } = *self;
         let policy = require_policy(state, id)?.name.clone();
         let name = state.live_name(volume)?;
-        if state.schedule_runs.remove(&(volume, id)).is_none() {
+        if !state.detach_schedule(id, volume) {
             return Err(AdminRefusal::PolicyNotAttached { policy, name });
         }
-        state.record_change(Change::Policies);
         state.log_event(at, EventKind::PolicyDetached { policy, name });
         Ok(AdminResponse::Done)
     }
@@ -280,43 +257,22 @@ impl Apply for PolicyRun {
         let PolicyRun { policy: id, ref items, slot_ms } = *self;
         require_policy(state, id)?;
         for item in items {
-            if !state
-                .schedule_runs
-                .get(&(item.volume, id))
-                .is_some_and(|binding| binding.may_run(slot_ms, at))
-            {
-                // The policy was detached in the meantime, or this slot has already run.
-                return Err(AdminRefusal::Changed { name: state.live_name(item.volume)? });
-            }
+            state.check_slot(at, id, item.volume, slot_ms)?;
             check_name(&item.name)?;
         }
         let owner = SnapshotOwner::Policy { policy: id, slot_ms };
         let response = state.begin_seal(at, items, &BTreeMap::new(), 0, owner)?;
         for item in items {
-            let row = state.schedule_runs.get_mut(&(item.volume, id)).expect("looked up above");
-            row.previous_slot_ms = row.last_slot_ms;
-            row.last_slot_ms = slot_ms;
+            state.claim_slot(id, item.volume, slot_ms);
         }
-        state.record_change(Change::Policies);
         Ok(response)
-    }
-}
-
-/// Makes the slot due again after the seal of its run was aborted.
-pub(crate) fn on_run_aborted(state: &mut MetaState, volume: VolumeId, origin: RunOrigin) {
-    let key = (volume, origin.schedule);
-    if let Some(row) = state.schedule_runs.get_mut(&key).filter(|u| u.last_slot_ms == origin.slot_ms) {
-        row.last_slot_ms = row.previous_slot_ms;
-        state.record_change(Change::Policies);
     }
 }
 
 /// Records a run whose snapshot has been sealed, and deletes the snapshots that this has made expire.
 pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, origin: RunOrigin) {
-    let binding = state.schedule_runs.get_mut(&(volume, origin.schedule));
-    let Some(binding) = binding.filter(|binding| binding.attached == origin.binding) else { return };
-    binding.last_run_ms = Some(origin.slot_ms);
-    if !state.header.clock.jumped_recently() && !state.is_paused() {
+    let is_attached = state.complete_slot(volume, origin);
+    if is_attached && !state.header.clock.jumped_recently() && !state.is_paused() {
         apply_retention(state, at, volume, origin);
     }
 }
@@ -352,11 +308,11 @@ fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: Run
     }
 }
 
-/// Removes the policy bindings and the quota of an erased volume.
+/// Removes the policies and the quota of a volume that is erased or retired.
 pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
     let uses: Vec<ScheduleId> = policies_of(state, volume).collect();
     for id in uses {
-        state.schedule_runs.remove(&(volume, id));
+        state.detach_schedule(id, volume);
     }
     state.features.snapshots.quotas.remove(&volume);
 }
@@ -365,7 +321,7 @@ pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
 
 /// Returns all policies.
 pub fn policies(state: &MetaState) -> BTreeMap<ScheduleId, &ScheduleRow> {
-    state.schedules.keys().filter_map(|id| Some((*id, policy_row(state, *id)?))).collect()
+    state.schedules_of::<TakeSnapshots>().collect()
 }
 
 /// Returns the schedule with this ID, if it is a snapshot policy.
@@ -387,13 +343,6 @@ pub(crate) fn max_snapshots(policy: &ScheduleRow) -> u64 {
     policy.action.get::<TakeSnapshots>().expect("the schedule is a snapshot policy").max_snapshots
 }
 
-/// Collects all bindings of policies to volumes.
-pub fn policy_bindings(state: &MetaState) -> BTreeMap<(VolumeId, ScheduleId), &ScheduleRun> {
-    let policies = policies(state);
-    let bindings = state.schedule_runs.iter().filter(|((_, id), _)| policies.contains_key(id));
-    bindings.map(|(key, binding)| (*key, binding)).collect()
-}
-
 /// Returns the snapshot quota of a volume.
 pub fn quota(state: &MetaState, volume: VolumeId) -> Option<Quota> {
     state.features.snapshots.quotas.get(&volume).copied()
@@ -406,21 +355,12 @@ pub fn quota(state: &MetaState, volume: VolumeId) -> Option<Quota> {
 /// Fails if there is none.
 pub fn find_policy(state: &MetaState, name: &str) -> Result<ScheduleId, AdminRefusal> {
     let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Policy, name: name.to_owned() };
-    policies(state)
-        .into_iter()
-        .find(|(_, policy)| policy.name == name)
-        .map(|(id, _)| id)
-        .ok_or_else(not_found)
+    state.schedule_named::<TakeSnapshots>(name).map(|(id, _)| id).ok_or_else(not_found)
 }
 
 /// Returns the policies that are attached to a volume.
 pub fn policies_of(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = ScheduleId> + '_ {
-    let range = (volume, ScheduleId(0))..=(volume, ScheduleId(u64::MAX));
-    state
-        .schedule_runs
-        .range(range)
-        .map(|((_, id), _)| *id)
-        .filter(move |id| policy_row(state, *id).is_some())
+    state.attached_schedules(volume).filter(move |id| policy_row(state, *id).is_some())
 }
 
 /// Returns the volumes that a policy is attached to, including those in the trash.

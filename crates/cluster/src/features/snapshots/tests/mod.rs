@@ -4,3 +4,4 @@ mod calls;
 mod commands;
 mod freeze;
 mod policies;
+mod timing;

@@ -179,6 +179,7 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
     if let Some(seal) = state.branches[&branch].sealing {
         state.apply_seal_abort(at, branch, seal.generation);
     }
+    state.forget_runs(id);
     snapshots::forget_policies(state, id);
     backups::forget_use(state, id);
     access::forget_grants(state, id);
