@@ -4515,6 +4515,19 @@ impl ::prost::Name for RewindItem {
         "/blockd.stored.RewindItem".into()
     }
 }
+/// The action of the built-in schedule that begins each minute of the history.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RecordHistory {}
+impl ::prost::Name for RecordHistory {
+    const NAME: &'static str = "RecordHistory";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecordHistory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecordHistory".into()
+    }
+}
 /// The action of a schedule that is a snapshot policy. The schedule's name is the prefix of the snapshots' names.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct TakeSnapshots {

@@ -14,6 +14,10 @@ use std::collections::BTreeMap;
 pub(crate) enum Fact<'a> {
     /// The state was loaded from its rows. A feature now derives its indexes, and changes no row.
     Loaded,
+    /// The cluster has been created, or a rebuild of its metadata from the drives has begun.
+    ClusterCreated {
+        at: u64,
+    },
     /// A backup of the metadata is being restored, so the rows may be outdated.
     MetadataRestored,
     NodeRenamed {

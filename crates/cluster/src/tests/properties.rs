@@ -166,7 +166,8 @@ impl CommandBuilder<'_> {
 
     /// Builds a policy or quota command. The only policy retains one snapshot, and its runs may be outdated.
     fn policy(&self) -> Op {
-        let policy = ScheduleId(1);
+        // Until the policy is created, this is a schedule of another feature, which the commands must refuse.
+        let policy = ScheduleId(self.state.header().last_schedule);
         let volume = self.volume();
         match self.n[1] % 8 {
             0 => PolicyCreate {

@@ -64,6 +64,7 @@ impl Apply for ClusterInit {
         }
         let cluster = Cluster { id, name: name.to_owned(), created_ms: at };
         state.header.cluster = Some(cluster);
+        state.announce(Fact::ClusterCreated { at });
         state.log_event(at, EventKind::ClusterCreated { name: name.to_owned() });
         Ok(AdminResponse::Done)
     }

@@ -26,7 +26,7 @@ use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
 use crate::registry::{self, Context, Feature, Phase, Registry};
 use crate::state::MetaState;
-use crate::stored::{HistoryDrop, HistoryExtend, HistoryRecord, Rewind};
+use crate::stored::{HistoryDrop, HistoryExtend, HistoryRecord, RecordHistory, Rewind};
 use proto::{BranchId, Generation, Time};
 use recorder::Recorder;
 use schema::v1::HealthCheck;
@@ -50,6 +50,7 @@ impl Feature for Leader {
         registry.command::<HistoryExtend>();
         registry.command::<HistoryDrop>();
         registry.command::<Rewind>();
+        registry.action::<RecordHistory>();
         registry.hooks(&Reactions);
     }
 
@@ -91,8 +92,10 @@ struct Reactions;
 
 impl Hooks for Reactions {
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        if let Fact::Sealed(view) = fact {
-            commands::on_point_sealed(state, view);
+        match fact {
+            Fact::ClusterCreated { at } => recorder::add_schedule(state, at),
+            Fact::Sealed(view) => commands::on_point_sealed(state, view),
+            _ => {}
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Decides when rewind points are recorded, extended and dropped.
 //!
+//! A built-in schedule begins each minute, and the recorder does the work within that minute. The schedule claims no
+//! slots, which would cost a command per minute even without any history. The points show which minutes are recorded.
+//!
 //! Nothing here needs to survive a leader change. A minute that was missed is never made up for.
 //!
 //! # Invariants
@@ -9,20 +12,23 @@
 //! - A session's silence never extends a point. The group is sealed instead, or misses the minute.
 //! - Recording never takes a volume from a guest.
 
-use super::View;
 use super::commands::{
     GROUP_MAX, POINTS_PER_COMMAND, SEALED_WITHIN_MS, droppable_history, last_minute, rewind_group,
     rewind_window_ms,
 };
 use super::idle::{IdlePoll, Verdict};
+use super::{Leader, View};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
+use crate::core::schedules::action::{Action, Run, Slot, WHOLE_CLUSTER};
 use crate::features::snapshots;
 use crate::registry::Context;
 use crate::state::MetaState;
-use crate::stored::{HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, ViewId};
+use crate::stored::{HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, RecordHistory, ViewId};
 use proto::{Epoch, Span, Time, VolumeId};
+use schedule::Schedule;
 use schedule::calendar::MINUTE;
+use schema::rows::ScheduleRow;
 use schema::v1::HoldKind;
 use std::collections::BTreeMap;
 
@@ -36,11 +42,32 @@ const IN_FLIGHT_MAX: usize = 128;
 /// The longest time by which expiry is delayed. Each expiry sends every drive a retention list, so points go in batches.
 const EXPIRY_DELAY_MAX_MS: u64 = 10 * MINUTE;
 
+/// Gives a new cluster the schedule that begins each minute.
+pub(super) fn add_schedule(state: &mut MetaState, at: u64) {
+    let every_minute = Schedule::parse("* * * * *").expect("the text is valid");
+    let id = state.put_schedule(ScheduleRow::new("rewind", vec![every_minute], &RecordHistory {}, at));
+    // Minutes before `at` must be due too, because the clock may be set back.
+    state.attach_schedule(0, id, WHOLE_CLUSTER);
+}
+
+impl Action for RecordHistory {
+    type Owner = Leader;
+
+    // With a wrong clock, points must still expire and missed minutes must be reported. `interruption` prevents new points.
+    const NEEDS_TRUSTED_CLOCK: bool = false;
+
+    fn run(&self, leader: &mut Leader, cx: &mut Context, slot: &Slot) -> Run {
+        // The seals are left to `maintain`, so that the policies of this minute get theirs first.
+        leader.recorder.plan_minute(cx, slot.slot_ms);
+        Run::Done
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     /// The start of the minute for which `due` was planned.
     minute_ms: Option<u64>,
-    /// `None` while no volume keeps a history.
+    /// When to continue the work of that minute, or `None` if it is finished.
     next: Option<Time>,
     /// The groups that are neither extended nor being sealed, by their first member. A lone volume is a group of one.
     due: BTreeMap<VolumeId, Vec<VolumeId>>,
@@ -82,38 +109,37 @@ impl Recorder {
         self.missed.keys().copied()
     }
 
-    /// Plans each new minute, and then works on it until every group has its point or it is too late.
+    /// Works on the planned minute until every group has its point or it is too late.
     pub(super) fn maintain(&mut self, cx: &mut Context) {
         let state = cx.state;
-        let elapsed_ms = cx.core.wall_ms % MINUTE;
-        let minute_ms = cx.core.wall_ms - elapsed_ms;
-        if self.minute_ms.replace(minute_ms) != Some(minute_ms) {
-            self.plan_minute(cx, minute_ms);
-            self.is_expiring = true;
-        } else if cx.core.now < self.next_wake() {
+        let Some(minute_ms) = self.minute_ms else { return };
+        if cx.core.now < self.next_wake() {
             return;
         }
         if self.is_expiring && !cx.core.is_in_flight(ProposalKey::HistoryExpiry) {
             self.expire(cx);
         }
+        // The clock may also have jumped out of the minute, in either direction.
+        let is_in_time = (minute_ms..minute_ms + BEGIN_WITHIN_MS).contains(&cx.core.wall_ms);
         let mut due = std::mem::take(&mut self.due);
         due.retain(|_, members| {
             members
                 .retain(|id| state.volumes().contains_key(id) && last_minute(state, *id) != Some(minute_ms));
-            elapsed_ms < BEGIN_WITHIN_MS && !members.is_empty()
+            is_in_time && !members.is_empty()
         });
         self.record_due(cx, &due, minute_ms);
-        self.next = if self.is_expiring || !due.is_empty() {
-            Some(cx.core.now + RETRY_INTERVAL)
-        } else {
-            (!self.missed.is_empty()).then_some(cx.core.now + Span::millis(MINUTE - elapsed_ms))
-        };
+        let has_work = self.is_expiring || !due.is_empty();
+        self.next = has_work.then_some(cx.core.now + RETRY_INTERVAL);
         self.due = due;
     }
 
-    /// Finds the volumes that need a point, and forms their groups.
+    /// Begins a minute: finds the volumes that need a point, and forms their groups.
     fn plan_minute(&mut self, cx: &mut Context, minute_ms: u64) {
         let state = cx.state;
+        self.minute_ms = Some(minute_ms);
+        self.is_expiring = true;
+        self.next = Some(cx.core.now);
+
         let known = std::mem::take(&mut self.missed);
         let mut groups = BTreeMap::<_, Vec<VolumeId>>::new();
         for &volume in state.volumes().keys() {

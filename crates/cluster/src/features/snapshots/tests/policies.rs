@@ -22,7 +22,8 @@ use std::collections::BTreeSet;
 
 const SIZE: u64 = 20 * MIB;
 const DAY: u64 = 86_400_000;
-const POLICY: ScheduleId = ScheduleId(1);
+/// The first policy of a cluster. The schedule of the rewind history precedes it.
+const POLICY: ScheduleId = ScheduleId(2);
 
 fn keep_last(last: u32) -> Retention {
     Retention { last, ..Retention::default() }
@@ -49,7 +50,7 @@ fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
     PolicyRun { policy: POLICY, items: vec![item], slot_ms }.into()
 }
 fn no_policy() -> AdminRefusal {
-    AdminRefusal::NotFound { noun: ObjectKind::Policy, name: "p1".into() }
+    AdminRefusal::NotFound { noun: ObjectKind::Policy, name: POLICY.to_string() }
 }
 
 #[test]
@@ -166,7 +167,7 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     world.admin(trash_op(volume)).expect("the volume is in the trash");
     world.admin(PolicyDelete { policy: POLICY }).expect("no volume uses it");
     world.admin(VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
-    assert!(world.state.schedule_runs.is_empty());
+    assert_eq!(world.state.attached_schedules(volume).count(), 0);
     world.state.check();
 }
 
@@ -249,7 +250,8 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     world.admin(quota(volume, 20, false)).expect("the quota is raised");
     world.admin(attach(volume)).expect("the policy fits the quota");
     world.admin(delete_op(volume)).expect("deleted");
-    assert!(world.state.schedule_runs.is_empty() && snapshots::quota(&world.state, volume).is_none());
+    assert_eq!(world.state.attached_schedules(volume).count(), 0);
+    assert!(snapshots::quota(&world.state, volume).is_none());
     world.admin(PolicyDelete { policy: POLICY }).expect("not used any more");
 }
 

@@ -70,7 +70,7 @@ fn a_consolidation_restarts_if_its_target_is_deleted() {
 fn only_snapshots_that_expire_let_a_consolidation_start() {
     let (mut world, volume, old, new) = rolled_back();
     (1..=3).for_each(|n| delete(&mut world, old, n));
-    let policy = ScheduleId(1);
+    let policy = ScheduleId(world.state.header().last_schedule + 1);
     let schedules = vec![Schedule::parse("daily").expect("valid")];
     let retention = Retention { last: 2, ..Retention::default() };
     let create = PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention, max_snapshots: 2 };
