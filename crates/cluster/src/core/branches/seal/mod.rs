@@ -35,11 +35,15 @@ pub(crate) struct SealTracker {
     in_flight: BTreeMap<BranchId, (Generation, Time)>,
     /// The branches of snapshot commands that are proposed but not applied yet.
     proposed: BTreeMap<Proposal, Vec<BranchId>>,
+    /// The values of `proposed`. A branch is in at most one proposal, because the next one waits.
+    proposed_branches: BTreeSet<BranchId>,
 }
 
 impl SealTracker {
     pub(crate) fn ended(&mut self, proposal: Proposal) {
-        self.proposed.remove(&proposal);
+        for branch in self.proposed.remove(&proposal).unwrap_or_default() {
+            self.proposed_branches.remove(&branch);
+        }
     }
     pub(crate) fn next_wake(&self) -> Time {
         self.in_flight.values().map(|(_, due)| *due).min().unwrap_or(Time::NEVER)
@@ -81,12 +85,30 @@ impl Core {
         if must_wait {
             return Ok(Reply::Suspend(self.now + timeout));
         }
-        let proposal = self.propose_for_admin(call.token, call.id, op);
-        self.seals.proposed.insert(proposal, items.iter().map(|item| item.branch).collect());
+        self.propose_for_admin(call.token, call.id, op);
+        self.seal_proposed(state, items);
+        Ok(Reply::Later)
+    }
+
+    /// Notes that the latest proposal seals `items`. It gets their freezes, and further seals wait for it.
+    pub(crate) fn seal_proposed(&mut self, state: &MetaState, items: &[SnapshotItem]) {
         for item in items {
             self.use_freeze(state, item.volume, item.id.0);
         }
-        Ok(Reply::Later)
+        let proposal = self.latest_proposal();
+        // A command that the leader has refused itself has ended already, so nothing would release its branches.
+        if self.is_pending(proposal) {
+            let branches = Vec::from_iter(items.iter().map(|item| item.branch));
+            self.seals.proposed_branches.extend(&branches);
+            self.seals.proposed.insert(proposal, branches);
+        }
+    }
+
+    /// Returns whether a seal of the branch is proposed or in progress. Another one would be refused meanwhile.
+    pub(crate) fn is_seal_busy(&self, state: &MetaState, branch: BranchId) -> bool {
+        state.branches()[&branch].sealing.is_some()
+            || self.seals.proposed_branches.contains(&branch)
+            || self.is_recording(state, branch)
     }
 
     /// Returns whether any of the snapshots may still be marked as quiesced.
@@ -104,13 +126,7 @@ impl Core {
         is_dry_run: bool,
     ) -> Option<AdminRefusal> {
         let name = |i: &SnapshotItem| state.volumes()[&i.volume].name.clone();
-        let proposed: BTreeSet<BranchId> = self.seals.proposed.values().flatten().copied().collect();
-        let busy = |i: &&SnapshotItem| {
-            state.branches()[&i.branch].sealing.is_some()
-                || proposed.contains(&i.branch)
-                || self.is_recording(state, i.branch)
-        };
-        if let Some(item) = items.iter().find(busy) {
+        if let Some(item) = items.iter().find(|item| self.is_seal_busy(state, item.branch)) {
             return Some(AdminRefusal::SealBusy { name: name(item) });
         }
         if items.len() < 2 {

@@ -22,8 +22,7 @@ use schema::refusal::ObjectKind;
 use schema::rows::{Fill, ScheduleRow};
 use schema::v1::{self, Health, HealthCheck};
 
-/// The delay before a failed run is retried, for example if the volume was busy or its session could not
-/// seal.
+/// The delay before a failed run is retried, for example if a drive was full or the session could not seal.
 const RETRY_INTERVAL: Span = Span::secs(60);
 
 /// The time between attempts while a run waits for a host to freeze its file system.
@@ -46,8 +45,9 @@ impl Action for TakeSnapshots {
     fn run(&self, _: &mut Leader, cx: &mut Context, slot: &Slot) -> Run {
         let state = cx.state;
         let Slot { schedule: policy, slot_ms, ref volumes } = *slot;
-        // Runs and rewind points are both due at the start of a minute, so a retry would collide again.
-        if volumes.iter().any(|volume| cx.core.is_recording(state, state.volumes()[volume].branch)) {
+        // Other policies and rewind points are due at the start of a minute too, so a retry a minute later could collide
+        // again.
+        if volumes.iter().any(|volume| cx.core.is_seal_busy(state, state.volumes()[volume].branch)) {
             return Run::Wait { retry: BUSY_INTERVAL, reason: Some(BUSY.into()) };
         }
         let items = volumes.iter().map(|volume| run_item(state, *volume, policy, slot_ms));
@@ -76,9 +76,7 @@ impl Action for TakeSnapshots {
 
     fn proposed(cx: &mut Context, op: &Op) {
         let run = op.get::<PolicyRun>().expect("the action proposes no other command");
-        for item in &run.items {
-            cx.core.use_freeze(cx.state, item.volume, item.id.0);
-        }
+        cx.core.seal_proposed(cx.state, &run.items);
     }
 }
 

@@ -4,7 +4,7 @@ use crate::ServiceEvent;
 use crate::stored::PolicyRun;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
-    attach_policy_request, delete_request, hold_request, policy_request, restore_request,
+    attach_policy_request, delete_request, hold_request, policy_request, restore_request, snapshot_request,
 };
 use proto::Span;
 use schedule::calendar::MINUTE;
@@ -68,4 +68,29 @@ fn a_held_volume_raises_no_warning_and_gets_its_latest_slot_afterwards() {
     fleet.code(hold_request(volume, None)).unwrap();
     run_to(&mut fleet, 12, 11);
     assert_eq!(fleet.show("v").snapshots, ["p-19700101-0005"]);
+}
+
+#[test]
+fn policies_that_are_due_together_take_turns() {
+    let (mut fleet, _) = Fleet::with_guest(3, 16);
+    add_policy(&mut fleet, "a", "* * * * *");
+    add_policy(&mut fleet, "b", "* * * * *");
+    run_to(&mut fleet, 2, 2);
+    assert_eq!(fleet.show("v").snapshots.len(), 4);
+}
+
+#[test]
+fn a_manual_snapshot_waits_for_a_run_that_is_being_committed() {
+    let (mut fleet, _) = Fleet::with_guest(3, 16);
+    add_policy(&mut fleet, "p", "* * * * *");
+    run_to(&mut fleet, 0, 59);
+    fleet.commits_stalled = true;
+    fleet.until("proposed", 2, |fleet| {
+        fleet.uncommitted.iter().any(|(_, command)| command.op.is::<PolicyRun>())
+    });
+    let token = fleet.begin(900, snapshot_request("v", "manual"));
+    fleet.commits_stalled = false;
+    fleet.commit_stalled();
+    fleet.response(token, 3).expect("the snapshot has had its turn");
+    assert_eq!(fleet.show("v").snapshots.len(), 2);
 }
