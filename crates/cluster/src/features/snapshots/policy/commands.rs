@@ -279,9 +279,11 @@ pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, or
 
 fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: RunOrigin) {
     let Some(policy) = policy_row(state, newest.schedule) else { return };
+    // Policies that one command has attached share their `binding`.
+    let is_own = |m: &RunOrigin| m.schedule == newest.schedule && m.binding == newest.binding;
     // A snapshot that is dated after the newest one would take the place of a current one for as long as its
     // date is ahead. It is not deleted either, because the present clock may be the wrong one.
-    let counts = |m: &RunOrigin| m.binding == newest.binding && m.slot_ms <= newest.slot_ms;
+    let counts = |m: &RunOrigin| is_own(m) && m.slot_ms <= newest.slot_ms;
     let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state() == SnapshotState::Sealed);
     let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
         state.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();

@@ -143,6 +143,28 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
 }
 
 #[test]
+fn a_policy_spares_the_snapshots_of_another_that_was_attached_with_it() {
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    let names = ["a", "b"];
+    let policies = names.map(|name| {
+        world.admin(create(name, keep_last(1))).expect("creation succeeds");
+        snapshots::find_policy(&world.state, name).unwrap()
+    });
+    let mut state = world.state.clone();
+    for policy in policies {
+        state.attach_schedule(world.at_ms, policy, volume);
+    }
+    state.take_changes();
+    world.install(state);
+    for (name, policy) in names.into_iter().zip(policies) {
+        world.at_ms += DAY;
+        let item = SnapshotItem { volume, branch, name: name.into(), id: SnapshotId(policy.0.into()) };
+        world.admin(PolicyRun { policy, items: vec![item], slot_ms: world.at_ms }).expect("sealed at once");
+    }
+    assert_eq!(world.snapshot_names(volume), names);
+}
+
+#[test]
 fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     let (mut world, volume, _) = World::with_volume(3, SIZE);
     world.admin(create("d", keep_last(2))).expect("creation succeeds");
