@@ -167,7 +167,10 @@ impl MetaState {
         }
         let unsealed = self.snapshots.iter().filter(|(_, row)| row.state() != SnapshotState::Sealed);
         for key in Vec::from_iter(unsealed.map(|(key, _)| *key)) {
-            self.snapshots.remove(&key);
+            let row = self.snapshots.remove(&key).expect("listed above");
+            if let Some(origin) = row.policy {
+                self.release_slot(row.volume, origin);
+            }
         }
     }
 

@@ -231,6 +231,8 @@ fn a_slot_runs_again_after_its_seal_is_aborted() {
         slot,
         "a refused run does not advance the slot"
     );
+    let restored = world.state.clone().restored(slot);
+    assert_eq!(restored.check_slot(slot, POLICY, volume, slot), Ok(()), "a restore aborts the seal too");
     assert!(world.internal(SealAbort { branch, generation: Generation(1) }));
     world.admin(run_slot(&world, volume, slot)).expect("the seal starts again");
     world.node(Sealed { branch, epoch, generation: Generation(2) });
