@@ -3770,7 +3770,7 @@ impl ::prost::Name for Activity {
         "/blockd.stored.Activity".into()
     }
 }
-/// Changes rows, holds and tasks, completely or not at all. The result is a `v1.Committed`.
+/// Changes rows, holds, tasks and schedules, completely or not at all. The result is a `v1.Committed`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BackupChange {
     #[prost(message, required, tag = "1")]
@@ -3794,6 +3794,15 @@ pub struct BackupChange {
     /// The leader plans again after a conflict, so a conflict is not cached.
     #[prost(bool, required, tag = "7")]
     pub is_plan: bool,
+    /// The schedules to add or replace. Each runs for the whole cluster, from the first slot after its `created_ms`.
+    #[prost(message, repeated, tag = "8")]
+    pub put_schedules: ::prost::alloc::vec::Vec<::schema::rows::ScheduleRow>,
+    /// The schedules to remove, before any is added.
+    #[prost(message, repeated, tag = "9")]
+    pub remove_schedules: ::prost::alloc::vec::Vec<::proto::ScheduleId>,
+    /// The slot whose work this change starts.
+    #[prost(message, optional, tag = "10")]
+    pub slot: ::core::option::Option<BackupSlot>,
 }
 impl ::prost::Name for BackupChange {
     const NAME: &'static str = "BackupChange";
@@ -3803,6 +3812,25 @@ impl ::prost::Name for BackupChange {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.BackupChange".into()
+    }
+}
+/// A slot of a schedule that runs for the whole cluster.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct BackupSlot {
+    #[prost(message, required, tag = "1")]
+    pub schedule: ::proto::ScheduleId,
+    /// In Unix milliseconds.
+    #[prost(uint64, required, tag = "2")]
+    pub slot_ms: u64,
+}
+impl ::prost::Name for BackupSlot {
+    const NAME: &'static str = "BackupSlot";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.BackupSlot".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.BackupSlot".into()
     }
 }
 /// The `JobRow.work` of a procedure. `JobRow.kind` says which procedure it is.

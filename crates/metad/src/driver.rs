@@ -14,6 +14,7 @@ use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
+use cluster::features::backups::affects_shared_schedules;
 use cluster::{
     AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service, ServiceEffect,
     ServiceEvent, Token,
@@ -348,7 +349,10 @@ impl Task {
                     tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metad");
                 }
                 let mut changes = outcomes.iter().flatten().flat_map(|(_, changes)| changes);
-                if changes.clone().any(|change| concerns_backups(change.table)) {
+                if changes
+                    .clone()
+                    .any(|change| concerns_backups(change.table) || affects_shared_schedules(change))
+                {
                     self.backups_changed.send_replace(());
                 }
                 if changes.any(|change| concerns_roster(change.table)) {

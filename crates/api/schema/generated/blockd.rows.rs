@@ -593,42 +593,30 @@ impl ::prost::Name for Lineage {
     }
 }
 /// A backup policy. The row's name is the policy's.
+///
+/// Its times, volumes and retention are in the `ScheduleRow` with the action `StartBackups`. The row is written whenever
+/// one of the policy's schedules is, so its version covers them too.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct BackupPolicy {
     /// The repository that receives the backups.
     #[prost(string, required, tag = "1")]
     pub repository: ::prost::alloc::string::String,
-    /// A volume's name must match one of these patterns, unless there are none. See `matches_pattern`.
-    #[prost(string, repeated, tag = "2")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// A volume's labels must match this selector.
-    #[prost(string, optional, tag = "3")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
     /// Whether all volumes are snapshotted at the same instant. Those of one rewind group always are.
-    #[prost(bool, required, tag = "4")]
+    #[prost(bool, required, tag = "2")]
     pub group: bool,
-    /// When the policy runs.
-    #[prost(message, required, tag = "5")]
-    pub schedule: ::schedule::Schedule,
-    /// Which backups of each volume are retained in the repository. If no rule is set, all are.
-    #[prost(message, required, tag = "6")]
-    pub keep: ::schedule::Retention,
     /// How many of the policy's snapshots of each volume are retained in the cluster. The base of the next incremental
     /// backup is always retained.
-    #[prost(uint32, required, tag = "7")]
+    #[prost(uint32, required, tag = "3")]
     pub keep_local: u32,
     /// The hooks that run around the snapshot.
-    #[prost(message, optional, tag = "8")]
+    #[prost(message, optional, tag = "4")]
     pub hooks: ::core::option::Option<Hooks>,
     /// The restore drills.
-    #[prost(message, optional, tag = "9")]
+    #[prost(message, optional, tag = "5")]
     pub drills: ::core::option::Option<Drills>,
     /// The limit on the bytes per second of each task. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "10")]
+    #[prost(uint64, optional, tag = "6")]
     pub bwlimit: ::core::option::Option<u64>,
-    /// When the policy was created, in Unix milliseconds. It first runs at the next scheduled time.
-    #[prost(uint64, required, tag = "11")]
-    pub created_ms: u64,
 }
 impl ::prost::Name for BackupPolicy {
     const NAME: &'static str = "BackupPolicy";
@@ -638,6 +626,52 @@ impl ::prost::Name for BackupPolicy {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.BackupPolicy".into()
+    }
+}
+/// The action of the schedule that starts the backups of the `BackupPolicy` with the same name.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct StartBackups {}
+impl ::prost::Name for StartBackups {
+    const NAME: &'static str = "StartBackups";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.StartBackups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.StartBackups".into()
+    }
+}
+/// The action of the schedule that starts the drills of the `BackupPolicy` with the same name.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct StartDrills {}
+impl ::prost::Name for StartDrills {
+    const NAME: &'static str = "StartDrills";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.StartDrills".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.StartDrills".into()
+    }
+}
+/// A schedule of the backups with its progress, as the daemons and the metrics see it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupSchedule {
+    /// Its settings.
+    #[prost(message, required, tag = "1")]
+    pub row: ScheduleRow,
+    /// The last slot that was started, in Unix milliseconds. Before the first run, it is the row's `created_ms`.
+    #[prost(uint64, required, tag = "2")]
+    pub last_slot_ms: u64,
+}
+impl ::prost::Name for BackupSchedule {
+    const NAME: &'static str = "BackupSchedule";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.BackupSchedule".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.BackupSchedule".into()
     }
 }
 /// The executables that bring an application into a consistent state for a snapshot, by their names in the hooks
@@ -664,17 +698,14 @@ impl ::prost::Name for Hooks {
         "/blockd.rows.Hooks".into()
     }
 }
-/// The restore drills of a policy.
+/// The restore drills of a policy. Their times are in the `ScheduleRow` with the action `StartDrills`.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct Drills {
-    /// When the newest backup of each volume is restored.
-    #[prost(message, required, tag = "1")]
-    pub schedule: ::schedule::Schedule,
     /// The name of an executable in the hooks directory that checks the restored volume.
-    #[prost(string, optional, tag = "2")]
+    #[prost(string, optional, tag = "1")]
     pub command: ::core::option::Option<::prost::alloc::string::String>,
     /// How long it may run, in milliseconds.
-    #[prost(uint64, required, tag = "3")]
+    #[prost(uint64, required, tag = "2")]
     pub timeout_ms: u64,
 }
 impl ::prost::Name for Drills {
@@ -690,20 +721,17 @@ impl ::prost::Name for Drills {
 /// The latest runs of a policy. The row has the policy's name, and exists from the first run.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PolicyStatus {
-    /// When backups were last started, in Unix milliseconds, or 0.
+    /// When the latest run began, on schedule or by hand, in Unix milliseconds. It is only displayed.
     #[prost(uint64, required, tag = "1")]
-    pub run_ms: u64,
-    /// When drills were last started, in Unix milliseconds, or 0.
-    #[prost(uint64, required, tag = "2")]
-    pub drill_ms: u64,
+    pub started_ms: u64,
     /// The volumes that the latest run selected, without those that have since been deleted.
-    #[prost(string, repeated, tag = "3")]
+    #[prost(string, repeated, tag = "2")]
     pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// How many of them, counting from the end, still need a task. One Raft command holds only so many.
-    #[prost(uint64, required, tag = "4")]
+    #[prost(uint64, required, tag = "3")]
     pub unsubmitted: u64,
     /// The IDs of the volumes that any run has selected. The cluster warns if no policy selects one of them any more.
-    #[prost(message, required, tag = "5")]
+    #[prost(message, required, tag = "4")]
     pub covered: ::proto::SortedSet<::proto::VolumeId>,
 }
 impl ::prost::Name for PolicyStatus {

@@ -8303,564 +8303,6 @@ impl ::prost::Name for RecordAuditRequest {
         "/blockd.v1.RecordAuditRequest".into()
     }
 }
-/// A configuration file to apply.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct ApplyConfigRequest {
-    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
-    #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// Checks and lists the changes without making them.
-    #[prost(bool, tag = "2")]
-    pub dry_run: bool,
-    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
-    #[prost(bool, tag = "3")]
-    pub allow_moves: bool,
-    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
-    #[prost(bool, tag = "4")]
-    pub confirm: bool,
-}
-impl ::prost::Name for ApplyConfigRequest {
-    const NAME: &'static str = "ApplyConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ApplyConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ApplyConfigRequest".into()
-    }
-}
-/// The differences that were found between a configuration file and the cluster.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ConfigChanges {
-    /// Whether the changes were only checked.
-    #[prost(bool, tag = "1")]
-    pub dry_run: bool,
-    /// The changes, in the order in which they are made.
-    #[prost(message, repeated, tag = "2")]
-    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
-}
-impl ::prost::Name for ConfigChanges {
-    const NAME: &'static str = "ConfigChanges";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChanges".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChanges".into()
-    }
-}
-/// One change, which is one call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfigChange {
-    /// Whether the object is created or changed.
-    #[prost(enumeration = "ConfigAction", tag = "1")]
-    pub action: i32,
-    /// The kind of the object.
-    #[prost(enumeration = "ConfigKind", tag = "2")]
-    pub kind: i32,
-    /// Name of the object.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// The line of its entry in the file, from 1.
-    #[prost(uint64, tag = "4")]
-    pub line: u64,
-    /// The values that change, such as `size 1GiB -> 2GiB`.
-    #[prost(string, repeated, tag = "5")]
-    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether the change reduces the protection of data.
-    #[prost(bool, tag = "6")]
-    pub needs_confirmation: bool,
-    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
-    #[prost(bool, tag = "7")]
-    pub checked: bool,
-    /// The job that the change has started.
-    #[prost(uint64, optional, tag = "8")]
-    pub job: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ConfigChange {
-    const NAME: &'static str = "ConfigChange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ConfigChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ConfigChange".into()
-    }
-}
-/// Asks for the cluster's objects as a configuration file.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportConfigRequest {}
-impl ::prost::Name for ExportConfigRequest {
-    const NAME: &'static str = "ExportConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportConfigRequest".into()
-    }
-}
-/// A configuration file that describes the cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExportedConfig {
-    /// The text of the file, as YAML.
-    #[prost(string, tag = "1")]
-    pub file: ::prost::alloc::string::String,
-    /// The same contents as a JSON object.
-    #[prost(string, tag = "2")]
-    pub config: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ExportedConfig {
-    const NAME: &'static str = "ExportedConfig";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ExportedConfig".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ExportedConfig".into()
-    }
-}
-/// Request of the `ListMetads` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListMetadsRequest {}
-impl ::prost::Name for ListMetadsRequest {
-    const NAME: &'static str = "ListMetadsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListMetadsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListMetadsRequest".into()
-    }
-}
-/// The enrolled metads.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Metads {
-    /// The voters and the standbys, by id.
-    #[prost(message, repeated, tag = "1")]
-    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
-}
-impl ::prost::Name for Metads {
-    const NAME: &'static str = "Metads";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Metads".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Metads".into()
-    }
-}
-/// Request of the `AddMetad` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddMetadRequest {
-    /// Id of an enrolled metad.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-}
-impl ::prost::Name for AddMetadRequest {
-    const NAME: &'static str = "AddMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AddMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AddMetadRequest".into()
-    }
-}
-/// Request of the `SetMetadAddresses` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SetMetadAddressesRequest {
-    /// The id and the new address of each member that has moved.
-    #[prost(message, repeated, tag = "1")]
-    pub members: ::prost::alloc::vec::Vec<MetadMember>,
-}
-impl ::prost::Name for SetMetadAddressesRequest {
-    const NAME: &'static str = "SetMetadAddressesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetMetadAddressesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetMetadAddressesRequest".into()
-    }
-}
-/// Request of the `RemoveMetad` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveMetadRequest {
-    /// Id of the metad to remove.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// If true, the metad only leaves the Raft group and remains a standby.
-    #[prost(bool, tag = "130")]
-    pub demote: bool,
-}
-impl ::prost::Name for RemoveMetadRequest {
-    const NAME: &'static str = "RemoveMetadRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RemoveMetadRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RemoveMetadRequest".into()
-    }
-}
-/// The cluster settings.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Settings {
-    /// One entry per setting. docs/reference/configuration.md lists them.
-    #[prost(message, repeated, tag = "1")]
-    pub settings: ::prost::alloc::vec::Vec<Setting>,
-}
-impl ::prost::Name for Settings {
-    const NAME: &'static str = "Settings";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Settings".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Settings".into()
-    }
-}
-/// Request of the `GetConfig` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetConfigRequest {}
-impl ::prost::Name for GetConfigRequest {
-    const NAME: &'static str = "GetConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.GetConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.GetConfigRequest".into()
-    }
-}
-/// Request of the `SetConfig` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetConfigRequest {
-    /// Name of the setting.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// New value, such as `20s` or `90`.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetConfigRequest {
-    const NAME: &'static str = "SetConfigRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetConfigRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetConfigRequest".into()
-    }
-}
-/// Request of the `ListEvents` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListEventsRequest {
-    /// Return only events with a greater sequence number.
-    #[prost(uint64, tag = "1")]
-    pub after: u64,
-    /// Maximum number of events to return.
-    #[prost(uint32, tag = "2")]
-    pub limit: u32,
-}
-impl ::prost::Name for ListEventsRequest {
-    const NAME: &'static str = "ListEventsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListEventsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListEventsRequest".into()
-    }
-}
-/// A range of the event log.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Events {
-    /// The matching events.
-    #[prost(message, repeated, tag = "1")]
-    pub events: ::prost::alloc::vec::Vec<Event>,
-}
-impl ::prost::Name for Events {
-    const NAME: &'static str = "Events";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Events".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Events".into()
-    }
-}
-/// An entry of the cluster's event log.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Event {
-    /// Sequence number.
-    #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// Time on the leader's wall clock, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub time_ms: u64,
-    /// How much attention it needs.
-    #[prost(enumeration = "Severity", tag = "303")]
-    pub severity: i32,
-    /// Type of the event.
-    #[prost(enumeration = "EventKind", tag = "304")]
-    pub kind: i32,
-    /// Human-readable description.
-    #[prost(string, tag = "5")]
-    pub text: ::prost::alloc::string::String,
-    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
-    #[prost(string, tag = "130")]
-    pub caller: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Event {
-    const NAME: &'static str = "Event";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Event".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Event".into()
-    }
-}
-/// Request of the `ListVersions` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListVersionsRequest {}
-impl ::prost::Name for ListVersionsRequest {
-    const NAME: &'static str = "ListVersionsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListVersionsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListVersionsRequest".into()
-    }
-}
-/// The cluster's feature level, and the daemons that determine it.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Versions {
-    /// The feature level in force.
-    #[prost(uint32, tag = "1")]
-    pub level: u32,
-    /// Whether the setting `hold_level` is on.
-    #[prost(bool, tag = "2")]
-    pub hold: bool,
-    /// The highest level that all daemons with a known release support.
-    #[prost(uint32, tag = "3")]
-    pub supported: u32,
-    /// All metads, and all nodes that have ever registered.
-    #[prost(message, repeated, tag = "4")]
-    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
-}
-impl ::prost::Name for Versions {
-    const NAME: &'static str = "Versions";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Versions".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Versions".into()
-    }
-}
-/// The release of one daemon.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DaemonVersion {
-    /// Its program.
-    #[prost(enumeration = "DaemonKind", tag = "301")]
-    pub kind: i32,
-    /// Node name or metad id.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// Whether the daemon is running and reachable.
-    #[prost(bool, tag = "3")]
-    pub up: bool,
-    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
-    #[prost(string, tag = "4")]
-    pub version: ::prost::alloc::string::String,
-    /// The lowest feature level that the daemon supports.
-    #[prost(uint32, tag = "5")]
-    pub level_min: u32,
-    /// The highest feature level that the daemon supports.
-    #[prost(uint32, tag = "6")]
-    pub level_max: u32,
-}
-impl ::prost::Name for DaemonVersion {
-    const NAME: &'static str = "DaemonVersion";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DaemonVersion".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DaemonVersion".into()
-    }
-}
-/// The effect of a change on its object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigAction {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The object is new.
-    Create = 1,
-    /// The object exists already.
-    Change = 2,
-}
-impl ConfigAction {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
-            Self::Create => "CONFIG_ACTION_CREATE",
-            Self::Change => "CONFIG_ACTION_CHANGE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_ACTION_CREATE" => Some(Self::Create),
-            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
-            _ => None,
-        }
-    }
-}
-/// The kinds of objects in a configuration file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ConfigKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// A pool of drives.
-    Pool = 1,
-    /// A snapshot policy.
-    Policy = 2,
-    /// A class.
-    Class = 3,
-    /// A project.
-    Project = 4,
-    /// A volume.
-    Volume = 5,
-    /// A storage tier.
-    Tier = 6,
-    /// The settings of the read caches.
-    Cache = 7,
-    /// A lifecycle rule.
-    Rule = 8,
-}
-impl ConfigKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
-            Self::Pool => "CONFIG_KIND_POOL",
-            Self::Policy => "CONFIG_KIND_POLICY",
-            Self::Class => "CONFIG_KIND_CLASS",
-            Self::Project => "CONFIG_KIND_PROJECT",
-            Self::Volume => "CONFIG_KIND_VOLUME",
-            Self::Tier => "CONFIG_KIND_TIER",
-            Self::Cache => "CONFIG_KIND_CACHE",
-            Self::Rule => "CONFIG_KIND_RULE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "CONFIG_KIND_POOL" => Some(Self::Pool),
-            "CONFIG_KIND_POLICY" => Some(Self::Policy),
-            "CONFIG_KIND_CLASS" => Some(Self::Class),
-            "CONFIG_KIND_PROJECT" => Some(Self::Project),
-            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
-            "CONFIG_KIND_TIER" => Some(Self::Tier),
-            "CONFIG_KIND_CACHE" => Some(Self::Cache),
-            "CONFIG_KIND_RULE" => Some(Self::Rule),
-            _ => None,
-        }
-    }
-}
-/// How much attention an event needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Severity {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The event is part of normal operation.
-    Info = 1,
-    /// The event may need attention.
-    Warn = 2,
-    /// The event needs attention now.
-    Error = 3,
-}
-impl Severity {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "SEVERITY_UNSPECIFIED",
-            Self::Info => "SEVERITY_INFO",
-            Self::Warn => "SEVERITY_WARN",
-            Self::Error => "SEVERITY_ERROR",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
-            "SEVERITY_INFO" => Some(Self::Info),
-            "SEVERITY_WARN" => Some(Self::Warn),
-            "SEVERITY_ERROR" => Some(Self::Error),
-            _ => None,
-        }
-    }
-}
-/// The program of a daemon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum DaemonKind {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The storage daemon.
-    Blockd = 1,
-    /// The metadata daemon.
-    Metad = 2,
-}
-impl DaemonKind {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
-            Self::Blockd => "DAEMON_KIND_BLOCKD",
-            Self::Metad => "DAEMON_KIND_METAD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
-            "DAEMON_KIND_METAD" => Some(Self::Metad),
-            _ => None,
-        }
-    }
-}
 /// A list of standbys.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Standbys {
@@ -9754,6 +9196,564 @@ impl LifecycleAction {
         }
     }
 }
+/// A configuration file to apply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct ApplyConfigRequest {
+    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// Checks and lists the changes without making them.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
+    #[prost(bool, tag = "3")]
+    pub allow_moves: bool,
+    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
+    #[prost(bool, tag = "4")]
+    pub confirm: bool,
+}
+impl ::prost::Name for ApplyConfigRequest {
+    const NAME: &'static str = "ApplyConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ApplyConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ApplyConfigRequest".into()
+    }
+}
+/// The differences that were found between a configuration file and the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigChanges {
+    /// Whether the changes were only checked.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+    /// The changes, in the order in which they are made.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+}
+impl ::prost::Name for ConfigChanges {
+    const NAME: &'static str = "ConfigChanges";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChanges".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChanges".into()
+    }
+}
+/// One change, which is one call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigChange {
+    /// Whether the object is created or changed.
+    #[prost(enumeration = "ConfigAction", tag = "1")]
+    pub action: i32,
+    /// The kind of the object.
+    #[prost(enumeration = "ConfigKind", tag = "2")]
+    pub kind: i32,
+    /// Name of the object.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The line of its entry in the file, from 1.
+    #[prost(uint64, tag = "4")]
+    pub line: u64,
+    /// The values that change, such as `size 1GiB -> 2GiB`.
+    #[prost(string, repeated, tag = "5")]
+    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the change reduces the protection of data.
+    #[prost(bool, tag = "6")]
+    pub needs_confirmation: bool,
+    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
+    #[prost(bool, tag = "7")]
+    pub checked: bool,
+    /// The job that the change has started.
+    #[prost(uint64, optional, tag = "8")]
+    pub job: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ConfigChange {
+    const NAME: &'static str = "ConfigChange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChange".into()
+    }
+}
+/// Asks for the cluster's objects as a configuration file.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportConfigRequest {}
+impl ::prost::Name for ExportConfigRequest {
+    const NAME: &'static str = "ExportConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportConfigRequest".into()
+    }
+}
+/// A configuration file that describes the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportedConfig {
+    /// The text of the file, as YAML.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// The same contents as a JSON object.
+    #[prost(string, tag = "2")]
+    pub config: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ExportedConfig {
+    const NAME: &'static str = "ExportedConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportedConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportedConfig".into()
+    }
+}
+/// Request of the `ListMetads` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMetadsRequest {}
+impl ::prost::Name for ListMetadsRequest {
+    const NAME: &'static str = "ListMetadsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListMetadsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListMetadsRequest".into()
+    }
+}
+/// The enrolled metads.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Metads {
+    /// The voters and the standbys, by id.
+    #[prost(message, repeated, tag = "1")]
+    pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
+}
+impl ::prost::Name for Metads {
+    const NAME: &'static str = "Metads";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Metads".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Metads".into()
+    }
+}
+/// Request of the `AddMetad` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddMetadRequest {
+    /// Id of an enrolled metad.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Address at which the other metads reach it, as `host:port`. If empty, its advertised address is used.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for AddMetadRequest {
+    const NAME: &'static str = "AddMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddMetadRequest".into()
+    }
+}
+/// Request of the `SetMetadAddresses` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetMetadAddressesRequest {
+    /// The id and the new address of each member that has moved.
+    #[prost(message, repeated, tag = "1")]
+    pub members: ::prost::alloc::vec::Vec<MetadMember>,
+}
+impl ::prost::Name for SetMetadAddressesRequest {
+    const NAME: &'static str = "SetMetadAddressesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetMetadAddressesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetMetadAddressesRequest".into()
+    }
+}
+/// Request of the `RemoveMetad` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveMetadRequest {
+    /// Id of the metad to remove.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// If true, the metad only leaves the Raft group and remains a standby.
+    #[prost(bool, tag = "130")]
+    pub demote: bool,
+}
+impl ::prost::Name for RemoveMetadRequest {
+    const NAME: &'static str = "RemoveMetadRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemoveMetadRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemoveMetadRequest".into()
+    }
+}
+/// The cluster settings.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Settings {
+    /// One entry per setting. docs/reference/configuration.md lists them.
+    #[prost(message, repeated, tag = "1")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+}
+impl ::prost::Name for Settings {
+    const NAME: &'static str = "Settings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Settings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Settings".into()
+    }
+}
+/// Request of the `GetConfig` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetConfigRequest {}
+impl ::prost::Name for GetConfigRequest {
+    const NAME: &'static str = "GetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GetConfigRequest".into()
+    }
+}
+/// Request of the `SetConfig` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetConfigRequest {
+    /// Name of the setting.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// New value, such as `20s` or `90`.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetConfigRequest {
+    const NAME: &'static str = "SetConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetConfigRequest".into()
+    }
+}
+/// Request of the `ListEvents` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEventsRequest {
+    /// Return only events with a greater sequence number.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// Maximum number of events to return.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+impl ::prost::Name for ListEventsRequest {
+    const NAME: &'static str = "ListEventsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListEventsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListEventsRequest".into()
+    }
+}
+/// A range of the event log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Events {
+    /// The matching events.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+}
+impl ::prost::Name for Events {
+    const NAME: &'static str = "Events";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Events".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Events".into()
+    }
+}
+/// An entry of the cluster's event log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// Sequence number.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// Time on the leader's wall clock, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    /// How much attention it needs.
+    #[prost(enumeration = "Severity", tag = "303")]
+    pub severity: i32,
+    /// Type of the event.
+    #[prost(enumeration = "EventKind", tag = "304")]
+    pub kind: i32,
+    /// Human-readable description.
+    #[prost(string, tag = "5")]
+    pub text: ::prost::alloc::string::String,
+    /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
+    #[prost(string, tag = "130")]
+    pub caller: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Event {
+    const NAME: &'static str = "Event";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Event".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Event".into()
+    }
+}
+/// Request of the `ListVersions` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListVersionsRequest {}
+impl ::prost::Name for ListVersionsRequest {
+    const NAME: &'static str = "ListVersionsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListVersionsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListVersionsRequest".into()
+    }
+}
+/// The cluster's feature level, and the daemons that determine it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Versions {
+    /// The feature level in force.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// Whether the setting `hold_level` is on.
+    #[prost(bool, tag = "2")]
+    pub hold: bool,
+    /// The highest level that all daemons with a known release support.
+    #[prost(uint32, tag = "3")]
+    pub supported: u32,
+    /// All metads, and all nodes that have ever registered.
+    #[prost(message, repeated, tag = "4")]
+    pub daemons: ::prost::alloc::vec::Vec<DaemonVersion>,
+}
+impl ::prost::Name for Versions {
+    const NAME: &'static str = "Versions";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Versions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Versions".into()
+    }
+}
+/// The release of one daemon.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DaemonVersion {
+    /// Its program.
+    #[prost(enumeration = "DaemonKind", tag = "301")]
+    pub kind: i32,
+    /// Node name or metad id.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the daemon is running and reachable.
+    #[prost(bool, tag = "3")]
+    pub up: bool,
+    /// Software version. It is empty, and the levels are 0, for a metad that did not respond.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// The lowest feature level that the daemon supports.
+    #[prost(uint32, tag = "5")]
+    pub level_min: u32,
+    /// The highest feature level that the daemon supports.
+    #[prost(uint32, tag = "6")]
+    pub level_max: u32,
+}
+impl ::prost::Name for DaemonVersion {
+    const NAME: &'static str = "DaemonVersion";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DaemonVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DaemonVersion".into()
+    }
+}
+/// The effect of a change on its object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The object is new.
+    Create = 1,
+    /// The object exists already.
+    Change = 2,
+}
+impl ConfigAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
+            Self::Create => "CONFIG_ACTION_CREATE",
+            Self::Change => "CONFIG_ACTION_CHANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_ACTION_CREATE" => Some(Self::Create),
+            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
+            _ => None,
+        }
+    }
+}
+/// The kinds of objects in a configuration file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A pool of drives.
+    Pool = 1,
+    /// A snapshot policy.
+    Policy = 2,
+    /// A class.
+    Class = 3,
+    /// A project.
+    Project = 4,
+    /// A volume.
+    Volume = 5,
+    /// A storage tier.
+    Tier = 6,
+    /// The settings of the read caches.
+    Cache = 7,
+    /// A lifecycle rule.
+    Rule = 8,
+}
+impl ConfigKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
+            Self::Pool => "CONFIG_KIND_POOL",
+            Self::Policy => "CONFIG_KIND_POLICY",
+            Self::Class => "CONFIG_KIND_CLASS",
+            Self::Project => "CONFIG_KIND_PROJECT",
+            Self::Volume => "CONFIG_KIND_VOLUME",
+            Self::Tier => "CONFIG_KIND_TIER",
+            Self::Cache => "CONFIG_KIND_CACHE",
+            Self::Rule => "CONFIG_KIND_RULE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_KIND_POOL" => Some(Self::Pool),
+            "CONFIG_KIND_POLICY" => Some(Self::Policy),
+            "CONFIG_KIND_CLASS" => Some(Self::Class),
+            "CONFIG_KIND_PROJECT" => Some(Self::Project),
+            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
+            "CONFIG_KIND_TIER" => Some(Self::Tier),
+            "CONFIG_KIND_CACHE" => Some(Self::Cache),
+            "CONFIG_KIND_RULE" => Some(Self::Rule),
+            _ => None,
+        }
+    }
+}
+/// How much attention an event needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The event is part of normal operation.
+    Info = 1,
+    /// The event may need attention.
+    Warn = 2,
+    /// The event needs attention now.
+    Error = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Info => "SEVERITY_INFO",
+            Self::Warn => "SEVERITY_WARN",
+            Self::Error => "SEVERITY_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_INFO" => Some(Self::Info),
+            "SEVERITY_WARN" => Some(Self::Warn),
+            "SEVERITY_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+/// The program of a daemon.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DaemonKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The storage daemon.
+    Blockd = 1,
+    /// The metadata daemon.
+    Metad = 2,
+}
+impl DaemonKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DAEMON_KIND_UNSPECIFIED",
+            Self::Blockd => "DAEMON_KIND_BLOCKD",
+            Self::Metad => "DAEMON_KIND_METAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
+            "DAEMON_KIND_METAD" => Some(Self::Metad),
+            _ => None,
+        }
+    }
+}
 /// A row that both the leader and the backup daemons may write.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupRow {
@@ -9850,6 +9850,9 @@ pub struct BackupState {
     /// Whether automatic deletions and overwrites wait for a review, because the metadata was restored.
     #[prost(bool, tag = "4")]
     pub is_paused: bool,
+    /// The schedules of backups and drills.
+    #[prost(message, repeated, tag = "7")]
+    pub schedules: ::prost::alloc::vec::Vec<super::rows::BackupSchedule>,
     /// A number that changes whenever one of the fields above does.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
@@ -13918,9 +13921,9 @@ redacted!(TokenResponse);
 redacted!(CreateApiTokenRequest);
 redacted!(ClaimVolumeRequest);
 redacted!(SetAlertTargetRequest);
-redacted!(ApplyConfigRequest);
 redacted!(SetCacheRequest);
 redacted!(CacheSettings);
+redacted!(ApplyConfigRequest);
 redacted!(BackupRows);
 redacted!(BackupCommit);
 redacted!(HoldChange);
@@ -13957,14 +13960,14 @@ words!(VolumeState);
 words!(ReplicaState);
 words!(WaitFor);
 words!(AlertKind);
-words!(ConfigAction);
-words!(ConfigKind);
-words!(Severity);
-words!(DaemonKind);
 words!(StandbyState);
 words!(TierLevel);
 words!(ColdState);
 words!(LifecycleAction);
+words!(ConfigAction);
+words!(ConfigKind);
+words!(Severity);
+words!(DaemonKind);
 words!(CoverageState);
 words!(Area);
 words!(Grade);

@@ -1029,112 +1029,6 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.AuditService/RecordAudit", request.into_request()).await
         }
-        /// Returns the identity and Raft state of the metad that is called. Any metad responds, from its local
-        /// state.
-        pub async fn metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Metad", request.into_request()).await
-        }
-        /// Lists the enrolled metads.
-        pub async fn list_metads(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListMetadsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListMetads", request.into_request()).await
-        }
-        /// Makes a standby a voter, or changes the address of a voter.
-        pub async fn add_metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AddMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddMetad", request.into_request()).await
-        }
-        /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
-        /// others, so that they can elect one, and then redirects the caller like any other call.
-        pub async fn set_metad_addresses(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetMetadAddressesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMetadAddresses", request.into_request()).await
-        }
-        /// Removes a metad from the Raft group and revokes its certificate.
-        pub async fn remove_metad(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveMetadRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveMetad", request.into_request()).await
-        }
-        /// Returns all cluster settings.
-        pub async fn get_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetConfig", request.into_request()).await
-        }
-        /// Changes one cluster setting and returns all settings.
-        pub async fn set_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetConfig", request.into_request()).await
-        }
-        /// Returns entries of the cluster's event log.
-        pub async fn list_events(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListEventsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListEvents", request.into_request()).await
-        }
-        /// Streams the response of `ListEvents`, and then all later events.
-        pub async fn watch_events(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListEventsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::Events>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WatchEvents",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchEvents"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
-        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
-        /// disconnects. It is safe to repeat the request.
-        pub async fn apply_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ApplyConfig", request.into_request()).await
-        }
-        /// Describes the objects that the caller may see as a configuration file.
-        pub async fn export_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportConfig", request.into_request()).await
-        }
-        /// Returns the cluster's feature level and the release of every daemon.
-        pub async fn list_versions(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListVersionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
-        }
         /// Lists the standbys with their lag.
         pub async fn list_standbys(
             &mut self,
@@ -1282,6 +1176,112 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::DeleteByRuleRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.TierService/DeleteByRule", request.into_request()).await
+        }
+        /// Returns the identity and Raft state of the metad that is called. Any metad responds, from its local
+        /// state.
+        pub async fn metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Metad", request.into_request()).await
+        }
+        /// Lists the enrolled metads.
+        pub async fn list_metads(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMetadsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListMetads", request.into_request()).await
+        }
+        /// Makes a standby a voter, or changes the address of a voter.
+        pub async fn add_metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddMetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddMetad", request.into_request()).await
+        }
+        /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
+        /// others, so that they can elect one, and then redirects the caller like any other call.
+        pub async fn set_metad_addresses(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetMetadAddressesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMetadAddresses", request.into_request()).await
+        }
+        /// Removes a metad from the Raft group and revokes its certificate.
+        pub async fn remove_metad(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveMetadRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveMetad", request.into_request()).await
+        }
+        /// Returns all cluster settings.
+        pub async fn get_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetConfig", request.into_request()).await
+        }
+        /// Changes one cluster setting and returns all settings.
+        pub async fn set_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetConfig", request.into_request()).await
+        }
+        /// Returns entries of the cluster's event log.
+        pub async fn list_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListEvents", request.into_request()).await
+        }
+        /// Streams the response of `ListEvents`, and then all later events.
+        pub async fn watch_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Events>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.ClusterService/WatchEvents",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WatchEvents"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
+        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
+        /// disconnects. It is safe to repeat the request.
+        pub async fn apply_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ApplyConfig", request.into_request()).await
+        }
+        /// Describes the objects that the caller may see as a configuration file.
+        pub async fn export_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportConfig", request.into_request()).await
+        }
+        /// Returns the cluster's feature level and the release of every daemon.
+        pub async fn list_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListVersionsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
         }
         /// Returns the state that every daemon follows, optionally once it has changed. It has no secrets and no catalogs.
         pub async fn read_backup_state(

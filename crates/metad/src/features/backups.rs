@@ -54,6 +54,8 @@ fn revision(state: &MetaState) -> u64 {
     // A write introduces a new version, and a deletion removes one.
     let mut numbers = state.backups().versions(Audience::Daemons);
     numbers.extend(state.jobs().values().filter(|row| row.work.is::<TaskWork>()).map(|row| row.version));
+    // The settings of a schedule change only together with one of those rows.
+    numbers.extend(backups::shared_schedules(state).iter().map(|schedule| schedule.last_slot_ms));
     let timeline = state.timeline();
     numbers.extend(timeline.past.iter().flat_map(|period| [period.start_ms, period.end_ms]));
     numbers.push(timeline.start_ms);

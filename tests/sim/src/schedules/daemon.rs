@@ -76,9 +76,11 @@ impl Daemon {
         let policy: BackupPolicy =
             cluster.state.backups().value(POLICY).expect("the policy is never deleted");
         expire_snapshots(cluster, name, &policy);
-        if backup_state(&cluster.state).may_expire(cluster_time(cluster)) {
+        let state = backup_state(&cluster.state);
+        let keep = state.retention(POLICY, REPOSITORY).expect("the policy never loses its schedule");
+        if state.may_expire(cluster_time(cluster)) {
             let dates = Vec::from_iter(backups.iter().map(|(_, date)| *date));
-            for index in expired_backups(&dates, &policy.keep).into_iter().rev() {
+            for index in expired_backups(&dates, &keep).into_iter().rev() {
                 cluster.truth.check_expired_backup(branch, backups.remove(index).0);
             }
         }

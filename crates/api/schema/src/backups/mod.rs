@@ -11,6 +11,7 @@ mod pattern;
 mod policy;
 mod repository;
 pub mod retention;
+mod schedules;
 mod sharing;
 pub mod state;
 mod status;

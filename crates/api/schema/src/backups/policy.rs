@@ -1,7 +1,6 @@
 //! Backup policies: which volumes are backed up when, and for how long the backups are retained.
 
-use crate::backups::guard::is_in_future;
-use crate::rows::{BackupPolicy, PolicyStatus};
+use crate::rows::{BackupPolicy, Selection};
 use crate::selector::Selector;
 use crate::{claim, v1};
 use errors::Failure;
@@ -11,13 +10,13 @@ use schedule::Retention;
 const NAME_MAX: usize = 64;
 
 impl BackupPolicy {
-    /// Checks the selector and the names of the hooks.
+    /// Checks the names of the hooks, and the selector of the policy's schedule.
     ///
     /// # Errors
     ///
     /// Returns a clause that describes the first invalid setting.
-    pub fn validate(&self) -> Result<(), String> {
-        if let Some(selector) = &self.selector {
+    pub fn validate(&self, selection: &Selection) -> Result<(), String> {
+        if let Some(selector) = &selection.selector {
             selector.parse::<Selector>().map_err(|error| error.to_string())?;
         }
         let hooks = self.hooks.iter().flat_map(|hooks| [&hooks.freeze, &hooks.thaw]);
@@ -32,8 +31,10 @@ impl BackupPolicy {
     pub fn can_select(volume: &v1::VolumeSummary) -> bool {
         volume.hold.is_none() && volume.retired_name.is_empty() && volume.creator().is_none()
     }
+}
 
-    /// Returns the names of the volumes that the policy selects. Held and retired volumes are never selected.
+impl Selection {
+    /// Returns the names of the volumes that a policy selects. Held and retired volumes are never selected.
     #[must_use]
     pub fn selected_volumes(&self, volumes: &[v1::VolumeSummary]) -> Vec<String> {
         let selector = self.selector.as_deref().map(str::parse::<Selector>);
@@ -77,45 +78,26 @@ impl BackupPolicy {
         ))
     }
 
-    /// Warns of the first policy that fails [`BackupPolicy::check_claims`], because a volume without those labels has
+    /// Warns of the first policy that fails [`Selection::check_claims`], because a volume without those labels has
     /// since appeared. Backing that volume up instead could copy one tenant's data to another's repository.
     #[must_use]
     pub fn claims_warning<'a>(
-        policies: impl Iterator<Item = (&'a str, &'a BackupPolicy)>,
+        policies: impl Iterator<Item = (&'a str, &'a Selection)>,
         volumes: impl FnOnce() -> Vec<v1::VolumeSummary>,
     ) -> Option<v1::HealthCheck> {
         let volumes = std::cell::LazyCell::new(volumes);
         let is_by_claim =
             |selector: &str| selector.contains(claim::NAMESPACE) || selector.contains(claim::NAME);
         let (name, failure) = policies
-            .filter(|(_, policy)| policy.selector.as_deref().is_some_and(is_by_claim))
-            .find_map(|(name, policy)| Some((name, policy.check_claims(&volumes).err()?)))?;
+            .filter(|(_, selection)| selection.selector.as_deref().is_some_and(is_by_claim))
+            .find_map(|(name, selection)| Some((name, selection.check_claims(&volumes).err()?)))?;
         let text = format!("Backup policy {name}: {}", failure.message);
         Some(v1::HealthCheck::warning(errors::health_codes::BACKUP_UNCOVERED, text, failure.fix))
     }
 
-    /// Returns the later of `date_ms` and the policy's creation. A date in the future is ignored, because it would
-    /// postpone the policy by the error of the clock that gave it.
-    pub(crate) fn latest(&self, date_ms: u64, now_ms: u64) -> u64 {
-        [date_ms, self.created_ms].into_iter().filter(|date| !is_in_future(*date, now_ms)).max().unwrap_or(0)
-    }
-
-    /// Returns when the next backups are due. The time is in the past if they are late.
-    #[must_use]
-    pub fn next_run_ms(&self, status: &PolicyStatus, now_ms: u64) -> Option<u64> {
-        self.schedule.next_after(self.latest(status.run_ms, now_ms))
-    }
-
-    /// Returns when the next drills are due, if the policy has any.
-    #[must_use]
-    pub fn next_drill_ms(&self, status: &PolicyStatus, now_ms: u64) -> Option<u64> {
-        self.drills.as_ref()?.schedule.next_after(self.latest(status.drill_ms, now_ms))
-    }
-
-    /// Returns whether a volume's name matches the policy's patterns. The selector must match as well.
-    #[must_use]
-    pub fn matches_name(&self, volume: &str) -> bool {
-        self.volumes.is_empty() || self.volumes.iter().any(|pattern| matches_pattern(pattern, volume))
+    /// Returns whether a volume's name matches the patterns. The selector must match as well.
+    fn matches_name(&self, volume: &str) -> bool {
+        self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches_pattern(pattern, volume))
     }
 }
 

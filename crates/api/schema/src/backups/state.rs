@@ -3,7 +3,7 @@
 //! These rows have several writers. Each therefore has a version, which a commit can make its condition.
 
 use crate::rows::task_work::Work;
-use crate::rows::{self, JobRow, TaskWork, Timeline};
+use crate::rows::{self, BackupSchedule, JobRow, TaskWork, Timeline};
 use crate::strict::{Decoder, Unreadable};
 use crate::table::{Table, Value};
 use crate::{Any, v1};
@@ -254,6 +254,8 @@ pub struct BackupState {
     pub tables: BackupTables,
     /// The tasks, including the ones that have ended recently.
     pub tasks: BTreeMap<JobId, Task>,
+    /// The schedules of backups and drills.
+    pub schedules: Vec<BackupSchedule>,
     /// The jumps of the cluster's clock.
     pub timeline: Timeline,
     /// Whether automatic deletions and overwrites wait for a review, because the metadata was restored.
@@ -275,6 +277,7 @@ impl BackupState {
         v1::BackupState {
             rows: self.list(|_, readers| readers <= audience, ""),
             tasks: tasks.map(|task| JobRow { result: None, ..task.row.clone() }).collect(),
+            schedules: self.schedules.clone(),
             timeline: Some(self.timeline.clone()),
             is_paused: self.is_paused,
             ..v1::BackupState::default()
@@ -287,8 +290,12 @@ impl BackupState {
     ///
     /// Fails if any row or task is unreadable, because that one may be what keeps a backup from being deleted.
     pub fn from_api(message: &v1::BackupState) -> Result<BackupState, Unreadable> {
-        let timeline = message.timeline.clone().unwrap_or_default();
-        let mut state = BackupState { timeline, is_paused: message.is_paused, ..BackupState::default() };
+        let mut state = BackupState {
+            schedules: message.schedules.clone(),
+            timeline: message.timeline.clone().unwrap_or_default(),
+            is_paused: message.is_paused,
+            ..BackupState::default()
+        };
         for row in &message.rows {
             state.tables.put(row)?;
         }
@@ -340,6 +347,8 @@ mod tests {
     fn a_daemon_gets_the_whole_state_or_an_error() {
         let mut state = BackupState { is_paused: true, ..BackupState::default() };
         state.timeline.jump(1, 2);
+        let row = rows::ScheduleRow::new("p", Vec::new(), &rows::StartBackups {}, 1);
+        state.schedules.push(BackupSchedule { row, last_slot_ms: 2 });
         state.tables.put(&rows::Standby::default().to_row("db")).unwrap();
         state.tasks.insert(JobId(1), Task::new(JobId(1), Work::Lifecycle(rows::LifecycleWork {}), 0));
         let message = state.to_api(Audience::Daemons);

@@ -61,10 +61,10 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
 /// Applies the retention of the job's policy, if it has one.
 async fn expire_backups(daemon: &Daemon, repo: &Repo, work: &BackupWork, names: &[String]) -> Result<()> {
     let Some(name) = work.policy.as_deref() else { return Ok(()) };
-    let Some(policy) = daemon.state().value::<BackupPolicy>(name) else { return Ok(()) };
-    if policy.repository == work.repository && daemon.may_expire().await? {
+    let Some(keep) = daemon.state().retention(name, &work.repository) else { return Ok(()) };
+    if daemon.may_expire().await? {
         let group = Vec::from_iter(names.iter().map(String::as_str));
-        apply_retention(daemon, repo, &group, Some(name), &policy.keep).await?;
+        apply_retention(daemon, repo, &group, Some(name), &keep).await?;
         for volume in group {
             repo.refresh_catalog(daemon, Some(volume)).await?;
         }

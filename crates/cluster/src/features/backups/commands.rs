@@ -1,9 +1,10 @@
 //! Applies [`BackupChange`], the command with which the leader and the backup daemons change rows, holds and tasks.
 
-use super::{backups, restart_age, tasks};
+use super::{backups, restart_age, schedules, tasks};
 use crate::core::calls::call::Result;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::schedules::action::WHOLE_CLUSTER;
 use crate::core::sessions::in_use::Part;
 use crate::core::tables::changelog::Change;
 use crate::features::{projects, publications};
@@ -15,7 +16,9 @@ use prost::Message;
 use proto::{JobId, VolumeId};
 use schema::backups::state::{BackupTables, SharedRow, Task};
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
-use schema::rows::{BackupPolicy, Checkpoint, ColdState, ColdVolume, NewEvent, ReadCache, Rule, TaskWork};
+use schema::rows::{
+    BackupPolicy, Checkpoint, ColdState, ColdVolume, NewEvent, ReadCache, Rule, StartBackups, TaskWork,
+};
 use schema::v1::{self, HoldKind, JobState};
 use std::collections::BTreeMap;
 
@@ -37,7 +40,7 @@ impl Apply for BackupChange {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        self.check(state)?;
+        self.check(state, at)?;
         Ok(AdminResponse::of(&self.write(state, at)))
     }
 
@@ -64,8 +67,13 @@ impl BackupChange {
                 .fix("correct them, and repeat the request")
         };
         let written = self.check_form()?;
-        for policy in written.values::<BackupPolicy>() {
-            policy.validate().map_err(|cause| refusal(ErrorCode::USAGE, "backup policy", cause))?;
+        for (name, policy) in written.named::<BackupPolicy>() {
+            let schedule =
+                self.put_schedules.iter().find(|row| row.name == name && row.action.is::<StartBackups>());
+            let Some(selection) = schedule.and_then(|row| row.selection.as_ref()) else {
+                return Err(malformed("a backup policy can be written only together with its schedule"));
+            };
+            policy.validate(selection).map_err(|cause| refusal(ErrorCode::USAGE, "backup policy", cause))?;
         }
         for Rule { spec, .. } in written.values::<Rule>() {
             let result = spec.validate().map_err(String::from).and_then(|()| spec.check_pattern());
@@ -80,9 +88,10 @@ impl BackupChange {
     }
 
     /// Fails unless the whole change can be written now.
-    pub(crate) fn check(&self, state: &MetaState) -> Result<()> {
+    pub(crate) fn check(&self, state: &MetaState, at: u64) -> Result<()> {
         self.check_form()?;
         check_versions(state, &self.commit)?;
+        self.check_schedules(state, at)?;
         let last_job = state.header().last_job;
         if !self.start.is_empty() && last_job != self.last_job {
             return Err(RecordRefusal::Conflict { key: format!("job {}", JobId(last_job)) }.into());
@@ -101,6 +110,7 @@ impl BackupChange {
         for row in &self.commit.put {
             put_row(state, row.clone());
         }
+        self.write_schedules(state);
         if let Some(task) = &self.commit.task {
             state.update_job(at, task.clone());
         }
@@ -120,6 +130,33 @@ impl BackupChange {
         v1::Committed { version: state.applied().0, accepted: Some(accepted) }
     }
 
+    fn check_schedules(&self, state: &MetaState, at: u64) -> Result<()> {
+        for id in &self.remove_schedules {
+            if state.schedule_run(*id, WHOLE_CLUSTER).is_none() {
+                return Err(RecordRefusal::Conflict { key: format!("schedule {id}") }.into());
+            }
+        }
+        match &self.slot {
+            Some(slot) => state.check_slot(at, slot.schedule, WHOLE_CLUSTER, slot.slot_ms),
+            None => Ok(()),
+        }
+    }
+
+    fn write_schedules(&self, state: &mut MetaState) {
+        if let Some(slot) = &self.slot {
+            state.claim_slot(slot.schedule, WHOLE_CLUSTER, slot.slot_ms);
+        }
+        for id in &self.remove_schedules {
+            state.remove_schedule(*id);
+        }
+        for row in &self.put_schedules {
+            let id = state.put_schedule(row.clone());
+            // A replaced schedule starts afresh. Otherwise, its new times since the last run would count as missed.
+            state.detach_schedule(id, WHOLE_CLUSTER);
+            state.attach_schedule(row.created_ms, id, WHOLE_CLUSTER);
+        }
+    }
+
     /// Checks everything that does not depend on the state, and returns the rows to write.
     fn check_form(&self) -> Result<BackupTables> {
         self.check_limits()?;
@@ -129,6 +166,9 @@ impl BackupChange {
         }
         if self.start.iter().any(|row| row.has_ended() || Task::of(row).is_none()) {
             return Err(malformed("a new job must be a task that has not ended"));
+        }
+        if !self.put_schedules.iter().all(schedules::is_planned) {
+            return Err(malformed("a schedule must have an action of backups or tiers"));
         }
         // Any daemon may resume the task, and must then be able to read it.
         for task in commit.task.iter().chain(&self.start) {
@@ -159,6 +199,7 @@ impl BackupChange {
         let mut lengths = Vec::from_iter(put.iter().map(Message::encoded_len));
         lengths.extend(delete.iter().map(Message::encoded_len));
         lengths.extend(task.iter().chain(&self.start).map(Message::encoded_len));
+        lengths.extend(self.put_schedules.iter().map(Message::encoded_len));
         if lengths.iter().any(|length| *length > ROW_MAX) || lengths.iter().sum::<usize>() > CHANGE_MAX {
             return Err(malformed("a row or a task may have 256 KiB, and a commit 1 MiB"));
         }

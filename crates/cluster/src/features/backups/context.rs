@@ -58,7 +58,7 @@ impl<'a> BackupContext<'a> {
         }
     }
 
-    /// Returns the tables together with the tasks. Most checks of the scheduler need no task, and so decode none.
+    /// Returns the tables together with the tasks. Most checks for outdated rows need no task, and so decode none.
     pub fn backups(&self) -> &BackupState {
         self.backups.get_or_init(|| super::backup_state(self.state))
     }

@@ -50,9 +50,9 @@ pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Cover
     let mut volumes = cx.volumes();
     volumes.retain(|volume| cx.contains(&volume.name));
     let mut policies = BTreeMap::<String, Vec<String>>::new();
-    for (name, policy) in cx.tables.named::<BackupPolicy>() {
-        for volume in policy.selected_volumes(&volumes) {
-            policies.entry(volume).or_default().push(name.into());
+    for policy in super::policies::all(cx) {
+        for volume in policy.selection.selected_volumes(&volumes) {
+            policies.entry(volume).or_default().push(policy.name.into());
         }
     }
     let overdue = cx.backups().overdue_backups(cx.now_ms);

@@ -1,6 +1,6 @@
 //! Repositories, backups and their policies. `features/tiers/` builds on the same tables and plans.
 //!
-//! The leader validates and authorizes each call, and decides what is due and what is idle. These decisions are
+//! The leader validates and authorizes each call, and decides what each run of a schedule starts. These decisions are
 //! functions of a `BackupContext`: the replicated state, the cluster's clock and the caller. A change becomes a `Plan`,
 //! which is one Raft command. The backup daemons only carry out the tasks that plans contain.
 //!
@@ -12,6 +12,7 @@
 //! # Invariants
 //!
 //! - Every write of a shared row raises its version, even if the value stays the same.
+//! - A policy's row and its schedules are written in one command. The daemons can write neither.
 //! - Only existing volumes, including those in the trash, have a hold or an activity.
 //! - Only a guest with the current ticket has a session of a held volume.
 
@@ -28,22 +29,25 @@ mod repositories;
 mod results;
 mod review;
 mod schedule;
+mod schedules;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
 pub use self::activity::activity;
 pub(crate) use self::activity::{forget_use, note_activity, restart_age};
+pub use self::schedules::{affects_shared_schedules, shared_schedules};
 
 use self::context::BackupContext;
 use self::schedule::BackupScheduler;
+use self::schedules::Turns;
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{Activity, BackupChange};
 use proto::{Time, VolumeId};
 use schema::backups::state::{BackupState, BackupTables, Task};
-use schema::rows::{BackupPolicy, TaskWork};
+use schema::rows::{Selection, StartBackups, StartDrills, TaskWork};
 use schema::table::Table;
 use schema::v1;
 
@@ -60,12 +64,13 @@ pub fn backups(state: &MetaState) -> &BackupTables {
     &state.features.backups.shared
 }
 
-/// Returns those rows together with the tasks, the timeline and the pause. It decodes every task, so it is too slow to
-/// be called for each event or each volume.
+/// Returns those rows together with the tasks, the schedules, the timeline and the pause. It decodes every task, so it
+/// is too slow to be called for each event or each volume.
 pub fn backup_state(state: &MetaState) -> BackupState {
     BackupState {
         tables: backups(state).clone(),
         tasks: state.jobs().values().filter_map(Task::of).map(|task| (task.id, task)).collect(),
+        schedules: shared_schedules(state),
         timeline: state.timeline(),
         is_paused: state.is_paused(),
     }
@@ -75,12 +80,15 @@ pub fn backup_state(state: &MetaState) -> BackupState {
 #[derive(Debug, Default)]
 pub(crate) struct Leader {
     scheduler: BackupScheduler,
+    turns: Turns,
 }
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
         registry.command::<BackupChange>();
         registry.job::<TaskWork>();
+        registry.action::<StartBackups>();
+        registry.action::<StartDrills>();
         registry.hooks(&Reactions);
         calls::register(registry);
     }
@@ -100,7 +108,8 @@ impl Feature for Leader {
         let cx = &BackupContext::new(view.core, view.state, None);
         checks.extend(review::warning(cx));
         checks.extend(policies::uncovered(cx));
-        checks.extend(BackupPolicy::claims_warning(cx.tables.named::<BackupPolicy>(), || cx.volumes()));
+        let selections = policies::all(cx).map(|policy| (policy.name, policy.selection));
+        checks.extend(Selection::claims_warning(selections, || cx.volumes()));
     }
 }
 

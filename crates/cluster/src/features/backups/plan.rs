@@ -4,14 +4,15 @@ use super::commands::ROW_MAX;
 use super::context::{BackupContext, invalid};
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::answer::AdminResponse;
+use crate::core::schedules::action::Slot;
 use crate::registry::View;
-use crate::stored::BackupChange;
+use crate::stored::{BackupChange, BackupSlot};
 use errors::{ErrorCode, Failure};
 use prost::Message;
 use proto::{JobId, VolumeId};
 use schema::backups::state::{SharedRow, Task};
 use schema::rows::task_work::Work;
-use schema::rows::{DaemonStatus, JobRow, NewEvent, RepositoryConfig};
+use schema::rows::{DaemonStatus, JobRow, NewEvent, RepositoryConfig, ScheduleRow};
 use schema::v1;
 use std::collections::BTreeMap;
 
@@ -71,6 +72,24 @@ impl<'a> Plan<'a> {
         self.depend_on::<T>(name)
     }
 
+    /// Adds a schedule, or replaces the one with its name and action. It first runs after its `created_ms`.
+    pub fn put_schedule(mut self, row: ScheduleRow) -> Self {
+        self.change.put_schedules.push(row);
+        self
+    }
+
+    /// Removes the schedule with this name and the action `A`, if there is one.
+    pub fn remove_schedule<A: prost::Name>(mut self, name: &str) -> Self {
+        self.change.remove_schedules.extend(self.cx.state.schedule_named::<A>(name).map(|(id, _)| id));
+        self
+    }
+
+    /// Marks a slot as run. The plan fails if another has done that first.
+    pub(crate) fn claim(mut self, slot: &Slot) -> Self {
+        self.change.slot = Some(BackupSlot { schedule: slot.schedule, slot_ms: slot.slot_ms });
+        self
+    }
+
     /// Ends the hold of a volume.
     pub fn release(mut self, volume: VolumeId) -> Self {
         self.change.commit.holds.push(v1::HoldChange { volume: volume.0, ..v1::HoldChange::default() });
@@ -116,6 +135,13 @@ impl<'a> Plan<'a> {
     /// Proposes the plan for a call whose `finish` function is [`accepted`].
     pub fn into_reply(self) -> Result<Reply<v1::Accepted>> {
         Ok(Reply::Plan(self.into_change()?.into()))
+    }
+
+    /// Like [`Plan::into_change`], for a plan of the leader's own, which the dispatcher does not check.
+    pub(super) fn into_valid_change(self) -> Result<BackupChange> {
+        let change = self.into_change()?;
+        change.validate()?;
+        Ok(change)
     }
 
     /// Returns the command. Fails if a new task is too large, or if no daemon could run it.

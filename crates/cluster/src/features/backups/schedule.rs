@@ -4,6 +4,7 @@
 use super::context::BackupContext;
 use super::plan::Plan;
 use super::policies;
+use super::schedules::PLAN_INTERVAL;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::features::tiers::lifecycle;
@@ -18,8 +19,6 @@ use schema::rows::{
 };
 
 const CHECK_INTERVAL: Span = Span::secs(1);
-/// One plan is proposed at a time, because its new jobs would conflict with the next. This is the pause between two.
-const PLAN_INTERVAL: Span = Span::millis(100);
 const CLEANUP_INTERVAL: Span = Span::secs(60);
 /// The most rows that one cleanup deletes, which keeps its commit below the limit of 1 MiB.
 const DELETIONS_MAX: usize = 2000;
@@ -63,12 +62,11 @@ impl BackupScheduler {
             .then(|| clean_up(cx))
             .filter(|plan| plan.writes() > 0)
             .into_iter()
-            .chain(tables.named().filter_map(|(name, policy)| policies::due(cx, name, policy)))
+            .chain(tables.named().filter_map(|(name, run)| policies::continue_run(cx, name, run)))
             .chain(tables.named().filter_map(|(name, config)| upkeep(cx, name, config)))
             .chain(std::iter::once(cx).filter_map(lifecycle::due))
             // Work that is refused stays due, and the health checks report it as overdue.
-            .filter_map(|plan| plan.into_change().ok())
-            .find(|change| change.validate().is_ok());
+            .find_map(|plan| plan.into_valid_change().ok());
         if let Some(change) = change {
             core.propose_internal(ProposalKey::Backups, change.into());
             self.next_check = Some(core.now + PLAN_INTERVAL);

@@ -17,7 +17,7 @@ impl Apply for TierMove {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         // Either part may be refused, so the move comes between checking the change and writing it.
-        self.change.check(state)?;
+        self.change.check(state, at)?;
         let moved = self.relocation.apply(state, at)?;
         let mut committed = self.change.write(state, at);
         // A volume whose replicas are already in place needs no job.

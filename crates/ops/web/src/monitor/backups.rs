@@ -145,10 +145,13 @@ mod tests {
     use schema::backups::Schedule;
     use schema::backups::state::{Audience, SharedRow, Task};
     use schema::rows::task_work::Work;
-    use schema::rows::{CatalogEntry, Incident, PolicyStatus, RecoveryPoint, ScanWork, TierConfig};
+    use schema::rows::{
+        BackupSchedule, CatalogEntry, Incident, PolicyStatus, RecoveryPoint, ScanWork, ScheduleRow,
+        StartBackups, TierConfig,
+    };
 
     fn example() -> BackupState {
-        let schedule = Schedule::parse("hourly").unwrap();
+        let schedule = ScheduleRow::new("p", vec![Schedule::parse("hourly").unwrap()], &StartBackups {}, 0);
         let status = VolumeStatus {
             repository: "r".into(),
             volume: "a".into(),
@@ -165,8 +168,9 @@ mod tests {
         };
         let point = Some(RecoveryPoint { taken_ms: 86_340_000, ..Default::default() });
         let mut state = BackupState::default();
+        state.schedules.push(BackupSchedule { row: schedule, last_slot_ms: 0 });
         for row in [
-            BackupPolicy { repository: "r".into(), schedule, ..Default::default() }.to_row("p"),
+            BackupPolicy { repository: "r".into(), ..Default::default() }.to_row("p"),
             PolicyStatus { volumes: vec!["a".into(), "b".into()], ..Default::default() }.to_row("p"),
             status.to_row("r/a"),
             drill.to_row("r/a"),

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 #[test]
-#[ignore = "takes about a minute"]
+#[ignore = "takes about two minutes"]
 fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     let url = cluster.path("repo").display().to_string();
@@ -158,6 +158,18 @@ fn install_hook(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
     Ok(std::fs::set_permissions(dir.join(name), mode)?)
 }
 
+/// Creates a policy whose daily backups and drills are first due at the next full minute.
+fn create_policy_that_runs_soon(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
+    wait_until("a policy that has not missed its minute", 120, || {
+        let minute = platform::wall_ms() / 60_000 + 1;
+        let times = format!("{} {} * * *", minute % 60, minute / 60 % 24);
+        let mut create = cluster.command(&format!("backup policy create {name} --replace {options}"));
+        create.args(["--schedule", &times, "--drill-schedule", &times]).run()?;
+        let shown = cluster.json(&format!("backup policy show {name}"))?;
+        Ok(shown.uint("next_run_ms")? == minute * 60_000 || !shown["last_run_ms"].is_null())
+    })
+}
+
 /// `db` and `copy` have the label that the policy selects, and `web` is attached on n2.
 fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     let log = cluster.path("hooks.log");
@@ -168,13 +180,10 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     cluster.ctl("backup policy delete local --yes")?;
     std::fs::remove_file(&log)?;
 
-    let options = "--group --freeze log --thaw log --drill-schedule yearly --drill-command log";
-    cluster.ctl(&format!(
-        "backup policy create db --selector app=db --schedule yearly --keep-last 5 {options}"
-    ))?;
+    let options = "--group --freeze log --thaw log --drill-command log";
+    create_policy_that_runs_soon(cluster, "db", &format!("--selector app=db --keep-last 5 {options}"))?;
     cluster.refused("repository remove r --yes", "E2836")?;
-    edit_row(cluster, "db", |policy: &mut schema::rows::BackupPolicy| policy.created_ms = 0)?;
-    wait_until("the scheduled backups and drills have ended", 120, || {
+    wait_until("the scheduled backups and drills have ended", 200, || {
         let shown = cluster.json("backup policy show db")?;
         let is_done =
             |volume: &serde_json::Value| volume["drill"].is_object() && volume["backup"]["policy"] == "db";
@@ -184,7 +193,7 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     })?;
     let log = std::fs::read_to_string(log)?;
     let (drills, hooks): (Vec<_>, Vec<_>) = log.lines().partition(|line| line.starts_with("drill-"));
-    assert_eq!(hooks, ["freeze copy db", "thaw copy db"], "missed runs are made up for once");
+    assert_eq!(hooks, ["freeze copy db", "thaw copy db"], "the group is backed up once");
     assert_eq!(
         BTreeSet::from_iter(drills.iter().filter_map(|line| line.split(' ').nth(1))),
         ["copy", "db"].into()

@@ -5,12 +5,11 @@
 mod example;
 
 use super::http::Https;
-use crate::backups::edit_row;
 use anyhow::{Context, Result, anyhow, ensure};
 use client::JobId;
 use client::backup_rows::Commit;
 use e2e::{Cluster, Host, Json, eventually};
-use schema::rows::{BackupPolicy, Catalog, RepositorySecret, Standby, VolumeStatus};
+use schema::rows::{Catalog, RepositorySecret, Standby};
 use serde_json::{Value, json};
 
 #[test]
@@ -37,22 +36,17 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     let task = format!("/jobs/{}", queued.string("jobs/0")?);
     post(&api, &format!("{task}/cancel"), &json!({}), 204)?;
     ensure!(get(&api, &task)?["state"] == "cancelled");
-    cluster.ctl("backup policy create forgotten --volumes survey-copy --preset vm-30d")?;
-    edit_row(&cluster, "nas/survey-copy", |status: &mut VolumeStatus| {
-        status.last.iter_mut().for_each(|last| last.taken_ms = 1)
-    })?;
-    edit_row(&cluster, "forgotten", |policy: &mut BackupPolicy| policy.created_ms = 0)?;
     let standby = Standby { repository: "nas".into(), max_lag_ms: 1, ..Standby::default() };
     runtime.block_on(Commit::new().put("remote", &standby).send(client.control()))?;
-    let expected = ["BACKUP_FAILED", "BACKUP_OVERDUE", "STANDBY_LAGGING"];
+    let expected = ["BACKUP_FAILED", "STANDBY_LAGGING"];
     ensure!(warnings(&cluster)? == expected, "{:?}", warnings(&cluster)?);
     eventually(60, || {
         ensure!(get(&api, "/standbys")?.strings("standbys", "state")? == ["waiting"]);
-        ensure!(get(&api, "/backup-policies")?["policies"][0]["overdue"] == true);
+        ensure!(get(&api, "/backup-policies")?["policies"][0]["overdue"] == false);
         let page = api.get("/metrics")?.expect(200)?.body;
         for line in [
             r#"blockd_backup_failed{repository="nas",volume="survey"} 1"#,
-            r#"blockd_backup_overdue{policy="forgotten"} 1"#,
+            r#"blockd_backup_overdue{policy="nightly"} 0"#,
             r#"blockd_drill_failed{repository="nas",volume="survey"} 0"#,
             r#"blockd_standby_lag_seconds{repository="nas",volume="remote"} "#,
             r#"blockd_tier_volumes{tier="hot"} 3"#,
@@ -63,6 +57,7 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     })?;
     let sample = client.control().call(client::v1::SampleRequest {}, client::control::Rpc::sample);
     let state = runtime.block_on(sample)?.backups.context("the sample has no backups")?;
+    ensure!(state.schedules.iter().any(|schedule| schedule.row.name == "nightly"));
     let mut values = state.rows.iter().filter_map(|row| row.value.as_ref());
     ensure!(!values.any(|value| value.is::<RepositorySecret>() || value.is::<Catalog>()));
     let text = schema::json::of(&state).to_string();

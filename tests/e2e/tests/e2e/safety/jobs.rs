@@ -24,6 +24,22 @@ fn warns(cluster: &Cluster, code: &str) -> Result<bool> {
 
 #[test]
 #[ignore = "needs faketime"]
+fn a_backup_is_overdue_after_a_day_without_a_success() -> Result<()> {
+    let cluster = site::start(1)?;
+    cluster.create_volume("v", "1MiB")?;
+    cluster.ctl("backup create v")?;
+    cluster.ctl("backup policy create p --volumes v --schedule hourly --keep-last 1 --freeze missing")?;
+    ensure!(!warns(&cluster, "BACKUP_OVERDUE")?);
+    site::set_clocks(&cluster, "all", 1)?;
+    // metad must warn by itself.
+    cluster.kill("b1")?;
+    wait_until("the warning", 60, || warns(&cluster, "BACKUP_OVERDUE"))?;
+    ensure!(cluster.json("backup policy show p")?["overdue"] == true);
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs faketime"]
 fn a_wrong_clock_neither_deletes_nor_postpones() -> Result<()> {
     let cluster = site::start(1)?;
     cluster.create_volume("v", "1MiB")?;

@@ -3,10 +3,13 @@
 //! Work takes time and is retried, so it becomes overdue only after a grace period. That is one interval of its
 //! schedule, within limits.
 
+use crate::backups::guard::is_in_future;
 use crate::backups::state::BackupState;
-use crate::backups::{Schedule, volume_record_name};
+use crate::backups::volume_record_name;
 use crate::rows::task_work::Work;
-use crate::rows::{BackupPolicy, DrillResult, PolicyStatus, VolumeStatus};
+use crate::rows::{
+    BackupPolicy, DrillResult, PolicyStatus, ScheduleRow, StartBackups, StartDrills, VolumeStatus,
+};
 use schedule::calendar::{DAY, HOUR, MINUTE};
 use std::collections::BTreeMap;
 
@@ -14,7 +17,7 @@ const GRACE_MIN_MS: u64 = 10 * MINUTE;
 const BACKUP_GRACE_MAX_MS: u64 = 6 * HOUR;
 /// Drills run one at a time, so the last one of a policy may wait for long.
 const DRILL_GRACE_MAX_MS: u64 = DAY;
-/// A daemon starts a run by its own clock, and the snapshot is dated by that of the leader.
+/// The leader that dates a snapshot may have another clock than the one that has started the run.
 const CLOCK_TOLERANCE_MS: u64 = 30_000;
 
 /// A scheduled backup or drill that should have ended by now.
@@ -30,36 +33,31 @@ pub struct Overdue<'a> {
     pub due_ms: u64,
 }
 
-/// The backups or the drills of one policy.
-struct Series<'a> {
-    schedule: &'a Schedule,
-    grace_max_ms: u64,
-    /// When the policy last started them, or 0.
-    started_ms: u64,
+fn last_slot_until(row: &ScheduleRow, ms: u64) -> Option<u64> {
+    row.times.iter().filter_map(|times| times.last_until(ms)).max()
 }
 
 /// Returns the time up to which all work that was due must have ended.
-fn deadline_ms(series: &Series, now_ms: u64) -> Option<u64> {
-    let latest = series.schedule.last_until(now_ms)?;
-    let interval = series.schedule.next_after(latest)? - latest;
-    now_ms.checked_sub(interval.clamp(GRACE_MIN_MS, series.grace_max_ms))
+fn deadline_ms(row: &ScheduleRow, grace_max_ms: u64, now_ms: u64) -> Option<u64> {
+    let latest = last_slot_until(row, now_ms)?;
+    let interval = row.next_slot_after(latest)? - latest;
+    now_ms.checked_sub(interval.clamp(GRACE_MIN_MS, grace_max_ms))
+}
+
+/// Returns the later of `date_ms` and the schedule's creation. A date in the future is ignored, because it would
+/// postpone the warning by the error of the clock that gave it.
+fn owed_since_ms(row: &ScheduleRow, date_ms: u64, now_ms: u64) -> u64 {
+    [date_ms, row.created_ms].into_iter().filter(|date| !is_in_future(*date, now_ms)).max().unwrap_or(0)
 }
 
 impl BackupState {
     /// Returns the overdue backups, by policy and volume.
     #[must_use]
     pub fn overdue_backups(&self, now_ms: u64) -> Vec<Overdue<'_>> {
-        fn series<'a>(policy: &'a BackupPolicy, run: &PolicyStatus) -> Option<Series<'a>> {
-            Some(Series {
-                schedule: &policy.schedule,
-                grace_max_ms: BACKUP_GRACE_MAX_MS,
-                started_ms: run.run_ms,
-            })
-        }
         fn subjects(work: &Work) -> &[String] {
             if let Work::Backup(work) = work { &work.volumes } else { &[] }
         }
-        self.overdue(now_ms, series, subjects, |name| {
+        self.overdue::<StartBackups>(now_ms, BACKUP_GRACE_MAX_MS, subjects, |name| {
             Some(self.find::<VolumeStatus>(name)?.last.as_ref()?.taken_ms)
         })
     }
@@ -67,22 +65,22 @@ impl BackupState {
     /// Returns the overdue drills, by policy and volume. A drill that has failed is not overdue.
     #[must_use]
     pub fn overdue_drills(&self, now_ms: u64) -> Vec<Overdue<'_>> {
-        fn series<'a>(policy: &'a BackupPolicy, run: &PolicyStatus) -> Option<Series<'a>> {
-            let schedule = &policy.drills.as_ref()?.schedule;
-            Some(Series { schedule, grace_max_ms: DRILL_GRACE_MAX_MS, started_ms: run.drill_ms })
-        }
         fn subjects(work: &Work) -> &[String] {
             if let Work::Drill(work) = work { std::slice::from_ref(&work.backup) } else { &[] }
         }
-        self.overdue(now_ms, series, subjects, |name| Some(self.find::<DrillResult>(name)?.finished_ms))
+        self.overdue::<StartDrills>(now_ms, DRILL_GRACE_MAX_MS, subjects, |name| {
+            Some(self.find::<DrillResult>(name)?.finished_ms)
+        })
     }
 
+    /// Returns the overdue work of the schedules with the action `A`.
+    ///
     /// `subjects` returns the volumes of a task of the kind in question. `latest_ms` returns the time of the latest
     /// result in the row with the given name.
-    fn overdue(
+    fn overdue<A: prost::Name>(
         &self,
         now_ms: u64,
-        series: for<'p> fn(&'p BackupPolicy, &PolicyStatus) -> Option<Series<'p>>,
+        grace_max_ms: u64,
         subjects: fn(&Work) -> &[String],
         latest_ms: impl Fn(&str) -> Option<u64>,
     ) -> Vec<Overdue<'_>> {
@@ -93,20 +91,20 @@ impl BackupState {
             }
         }
         let exempt = self.exempt_volumes();
-        let never = PolicyStatus::default();
         let mut found = Vec::new();
         for (name, policy) in self.named::<BackupPolicy>() {
             let run = self.find::<PolicyStatus>(name);
             let repository = policy.repository.as_str();
-            let Some(series) = series(policy, run.unwrap_or(&never)) else { continue };
-            let Some(deadline) = deadline_ms(&series, now_ms) else { continue };
-            let Some(last_due) = series.schedule.last_until(deadline) else { continue };
+            let Some(schedule) = self.schedule::<A>(name) else { continue };
+            let row = &schedule.row;
+            let Some(deadline) = deadline_ms(row, grace_max_ms, now_ms) else { continue };
+            let Some(last_due) = last_slot_until(row, deadline) else { continue };
             // Returns the first time that the schedule has missed since `time`.
             let missed_since = |time: u64| {
-                let time = policy.latest(time, now_ms);
-                (time < last_due).then(|| series.schedule.next_after(time)).flatten()
+                let time = owed_since_ms(row, time, now_ms);
+                (time < last_due).then(|| row.next_slot_after(time)).flatten()
             };
-            let unstarted = missed_since(series.started_ms);
+            let unstarted = missed_since(schedule.last_slot_ms);
             let volumes = run.map_or(&[][..], |run| &run.volumes);
             let overdue = |volume, due_ms| Overdue { policy: name, repository, volume, due_ms };
             found.extend(unstarted.filter(|_| volumes.is_empty()).map(|due_ms| overdue(None, due_ms)));

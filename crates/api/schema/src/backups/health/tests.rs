@@ -3,8 +3,9 @@ use crate::backups::Schedule;
 use crate::backups::state::{BackupState, SharedRow, Task};
 use crate::rows::task_work::Work;
 use crate::rows::{
-    BackupPolicy, BackupWork, CatalogEntry, ColdState, DaemonStatus, DrillResult, Drills, HostCheck,
-    Incident, Need, PolicyStatus, RecoveryPoint, RepositoryConfig, RepositoryStatus,
+    BackupPolicy, BackupSchedule, BackupWork, CatalogEntry, ColdState, DaemonStatus, DrillResult, HostCheck,
+    Incident, Need, PolicyStatus, RecoveryPoint, RepositoryConfig, RepositoryStatus, ScheduleRow,
+    StartBackups, StartDrills,
 };
 use crate::v1::JobState;
 use proto::JobId;
@@ -24,17 +25,18 @@ struct Cluster {
 impl Cluster {
     /// Returns a cluster whose policy `p` was created just before [`START`].
     fn with_policy(schedule: &str, drills: Option<&str>) -> Cluster {
-        let parse = |text| Schedule::parse(text).unwrap();
-        let policy = BackupPolicy {
-            repository: "r".into(),
-            schedule: parse(schedule),
-            drills: drills.map(|text| Drills { schedule: parse(text), command: None, timeout_ms: 0 }),
-            created_ms: START - 1,
-            ..BackupPolicy::default()
-        };
         let mut cluster = Cluster::default();
-        cluster.put("p", &policy);
+        cluster.put("p", &BackupPolicy { repository: "r".into(), ..BackupPolicy::default() });
+        cluster.add_schedule(schedule, &StartBackups {});
+        if let Some(times) = drills {
+            cluster.add_schedule(times, &StartDrills {});
+        }
         cluster
+    }
+
+    fn add_schedule(&mut self, times: &str, action: &impl prost::Name) {
+        let row = ScheduleRow::new("p", vec![Schedule::parse(times).unwrap()], action, START - 1);
+        self.state.schedules.push(BackupSchedule { last_slot_ms: row.created_ms, row });
     }
 
     fn put<T: SharedRow>(&mut self, name: &str, value: &T) {
@@ -43,7 +45,10 @@ impl Cluster {
 
     fn run(&mut self, at: u64, volumes: &[&str]) {
         let volumes = volumes.iter().map(ToString::to_string).collect();
-        self.put("p", &PolicyStatus { run_ms: START + at, drill_ms: START, volumes, ..Default::default() });
+        self.put("p", &PolicyStatus { volumes, ..Default::default() });
+        for schedule in &mut self.state.schedules {
+            schedule.last_slot_ms = if schedule.row.action.is::<StartBackups>() { START + at } else { START };
+        }
     }
 
     fn back_up(&mut self, volume: &str, taken_ms: u64, failure: Option<&str>) {

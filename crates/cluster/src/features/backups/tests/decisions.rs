@@ -12,13 +12,11 @@ use proto::{JobId, Span};
 use schedule::calendar::DAY;
 use schema::backups::volume_record_name;
 use schema::rows::task_work::Work;
-use schema::rows::{
-    BackupPolicy, CatalogEntry, DaemonStatus, PolicyStatus, RepositoryConfig, ScanWork, VolumeStatus,
-};
+use schema::rows::{CatalogEntry, DaemonStatus, PolicyStatus, RepositoryConfig, ScanWork, VolumeStatus};
 use schema::{rpc, v1};
 
 /// Returns a cluster with the volume `v`, the repository `r` and a daemon that claims nothing.
-fn fleet() -> Fleet {
+pub(super) fn fleet() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.ready("v", 1);
     for request in [
@@ -53,11 +51,11 @@ fn policy(schedule: &str) -> Request {
     Request::new(rpc::SetBackupPolicy, v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() })
 }
 
-fn named(name: &str) -> v1::NameRequest {
+pub(super) fn named(name: &str) -> v1::NameRequest {
     v1::NameRequest { name: name.into(), ..Default::default() }
 }
 
-fn pending(fleet: &Fleet) -> Vec<String> {
+pub(super) fn pending(fleet: &Fleet) -> Vec<String> {
     backup_state(&fleet.state).pending_tasks().map(|task| task.work.target()).collect()
 }
 
@@ -82,6 +80,8 @@ fn all_jobs_have_distinct_ids() {
 fn a_policy_waits_for_a_trusted_clock_and_its_runs_do_not_pile_up() {
     let mut fleet = fleet();
     assert_eq!(change(&mut fleet, 1, policy("never")), Err(ErrorCode::USAGE));
+    // The fleet starts near the date 0, and the nodes' clocks cannot show an earlier one.
+    fleet.clock_ahead_ms = 600_000;
     fleet.behind_ms = 600_000;
     fleet.run(Span::secs(5));
     change(&mut fleet, 2, policy("* * * * *")).unwrap();
@@ -268,9 +268,7 @@ fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
     assert!(!fleet.health_codes().contains(&code));
     fleet.ready("pvc-2", 1);
     assert!(fleet.health_codes().contains(&code));
-    let policy: BackupPolicy = fleet.state.backups().value("p").unwrap();
-    let later = v1::VolumeSummary { name: "pvc-2".into(), ..Default::default() };
-    assert!(policy.selected_volumes(&[later]).is_empty());
+    assert!(fleet.read(rpc::ListBackupPolicies).policies[0].selected.is_empty());
 }
 
 /// Makes both calls before any command is committed.

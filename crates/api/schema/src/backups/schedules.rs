@@ -1,0 +1,47 @@
+//! What the daemons and the health checks read from the schedules. The leader's scheduler runs them.
+
+use crate::backups::state::BackupState;
+use crate::rows::{BackupPolicy, BackupSchedule, StartBackups};
+use schedule::Retention;
+
+impl BackupState {
+    /// Returns the schedule with this name and the action `A`.
+    #[must_use]
+    pub fn schedule<A: prost::Name>(&self, name: &str) -> Option<&BackupSchedule> {
+        self.schedules.iter().find(|schedule| schedule.row.name == name && schedule.row.action.is::<A>())
+    }
+
+    /// Returns which of a policy's backups in `repository` are retained. `None` means that none may expire, because the
+    /// policy or its schedule is missing, or the policy now uses another repository.
+    #[must_use]
+    pub fn retention(&self, policy: &str, repository: &str) -> Option<Retention> {
+        if self.find::<BackupPolicy>(policy)?.repository != repository {
+            return None;
+        }
+        Some(self.schedule::<StartBackups>(policy)?.row.keep)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backups::state::SharedRow;
+    use crate::rows::{ScheduleRow, StartDrills};
+
+    #[test]
+    fn backups_expire_only_by_the_schedule_of_their_own_policy() {
+        let keep = Retention { last: 1, ..Retention::default() };
+        let schedule = |row| BackupSchedule { row: ScheduleRow { keep, ..row }, last_slot_ms: 0 };
+        let mut state = BackupState::default();
+        let policy = BackupPolicy { repository: "r".into(), ..BackupPolicy::default() };
+        state.tables.put(&policy.to_row("p")).unwrap();
+        state.schedules.push(schedule(ScheduleRow::new("p", Vec::new(), &StartDrills {}, 0)));
+        state.schedules.push(schedule(ScheduleRow::new("deleted", Vec::new(), &StartBackups {}, 0)));
+        assert_eq!(state.retention("p", "r"), None);
+        assert_eq!(state.retention("deleted", "r"), None);
+
+        state.schedules.push(schedule(ScheduleRow::new("p", Vec::new(), &StartBackups {}, 0)));
+        assert_eq!(state.retention("p", "r"), Some(keep));
+        assert_eq!(state.retention("p", "former"), None);
+    }
+}

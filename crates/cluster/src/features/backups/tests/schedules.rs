@@ -1,0 +1,202 @@
+//! The work that the scheduler starts.
+
+use super::decisions::{fleet, named, pending};
+use crate::MetaState;
+use crate::features::backups::{affects_shared_schedules, backup_state, shared_schedules};
+use crate::stored::BackupChange;
+use crate::testing::fleet::Fleet;
+use crate::testing::requests::{attach_policy_request, cancel_request, policy_request, row_request};
+use proto::Span;
+use schedule::calendar::{DAY, HOUR, MINUTE};
+use schema::backups::volume_record_name;
+use schema::rows::{BackupPolicy, CatalogEntry, DaemonStatus, VolumeStatus};
+use schema::v1::JobKind;
+use schema::{rpc, v1};
+
+fn spec(name: &str, schedule: &str, drills: Option<&str>) -> v1::BackupPolicySpec {
+    v1::BackupPolicySpec {
+        name: name.into(),
+        volumes: vec!["*".into()],
+        schedule: schedule.into(),
+        drill_schedule: drills.map(String::from),
+        ..Default::default()
+    }
+}
+
+fn set_policy(fleet: &mut Fleet, spec: v1::BackupPolicySpec) {
+    let request = v1::SetBackupPolicyRequest { spec: Some(spec), replace: true, ..Default::default() };
+    fleet.call(rpc::SetBackupPolicy, request).unwrap();
+}
+
+/// Sets all clocks forward, and runs until the scheduler must have noticed.
+fn skip(fleet: &mut Fleet, ms: u64) {
+    fleet.clock_ahead_ms += ms;
+    fleet.run(Span::secs(70));
+}
+
+/// Returns the number of jobs of one kind, including those that have ended.
+fn jobs(fleet: &Fleet, kind: JobKind) -> usize {
+    fleet.state.jobs().values().filter(|job| job.kind() == kind).count()
+}
+
+/// Ends all jobs, so that none stands in for the work of a further run.
+fn cancel_all(fleet: &mut Fleet) {
+    for job in Vec::from_iter(fleet.state.pending_jobs().map(|job| job.id)) {
+        fleet.admin(cancel_request(job)).unwrap();
+    }
+}
+
+/// Returns the commands that have tried to claim a slot.
+fn claims(fleet: &Fleet) -> Vec<BackupChange> {
+    let changes = fleet.log.iter().filter_map(|op| op.get::<BackupChange>());
+    changes.filter(|change| change.slot.is_some()).cloned().collect()
+}
+
+fn twenty_policies() -> Fleet {
+    let mut fleet = fleet();
+    for number in 0..20 {
+        set_policy(&mut fleet, spec(&format!("p{number}"), "2 * * * *", None));
+    }
+    fleet
+}
+
+#[test]
+fn policies_of_one_minute_all_start_once_across_a_change_of_leader() {
+    let mut fleet = twenty_policies();
+    fleet.until("the first runs", 130, |fleet| pending(fleet).len() > 5);
+    assert!(pending(&fleet).len() < 20);
+    fleet.change_leader();
+    fleet.until("20 backups, and one of the metadata", 10, |fleet| pending(fleet).len() == 21);
+
+    cancel_all(&mut fleet);
+    fleet.change_leader();
+    fleet.run(Span::secs(70));
+    assert_eq!(jobs(&fleet, JobKind::Backup), 21);
+    assert_eq!(claims(&fleet).len(), 20, "no plan was proposed in vain");
+}
+
+#[test]
+fn runs_that_conflict_are_retried_at_once() {
+    let mut fleet = twenty_policies();
+    fleet.until("the first run", 130, |fleet| !pending(fleet).is_empty());
+    fleet.commits_stalled = true;
+    fleet.run(Span::secs(1));
+    fleet.commits_stalled = false;
+    fleet.commit_stalled();
+    fleet.run(Span::secs(10));
+    assert!(claims(&fleet).len() > 20, "the stalled plans have seen the same last job");
+    assert_eq!(pending(&fleet).len(), 21);
+}
+
+#[test]
+fn a_slot_is_claimed_only_once() {
+    let mut fleet = fleet();
+    set_policy(&mut fleet, spec("p", "hourly", None));
+    skip(&mut fleet, HOUR);
+    let repeated = BackupChange { slot: claims(&fleet).remove(0).slot, ..Default::default() };
+    assert!(matches!(fleet.submit(repeated), Err(crate::AdminRefusal::Changed { .. })));
+}
+
+#[test]
+fn runs_that_lacked_a_daemon_are_made_up_for_once() {
+    let mut fleet = fleet();
+    set_policy(&mut fleet, spec("p", "hourly", None));
+    fleet.admin(row_request("node-1", &DaemonStatus { stopped: true, ..Default::default() })).unwrap();
+    skip(&mut fleet, DAY);
+    let late = fleet.read(rpc::ListBackupPolicies).policies.remove(0);
+    assert!(late.overdue);
+    assert_eq!(late.next_run_ms, Some(HOUR));
+
+    fleet.admin(row_request("node-1", &DaemonStatus::default())).unwrap();
+    fleet.run(Span::secs(5));
+    assert_eq!(pending(&fleet), ["metadata", "volume v"]);
+    assert_eq!(claims(&fleet).len(), 1);
+    assert_eq!(fleet.read(rpc::ListBackupPolicies).policies[0].next_run_ms, Some(DAY + HOUR));
+}
+
+#[test]
+fn a_replaced_policy_next_runs_at_its_next_time() {
+    let mut fleet = fleet();
+    set_policy(&mut fleet, spec("p", "yearly", None));
+    skip(&mut fleet, DAY + 10 * MINUTE);
+    set_policy(&mut fleet, spec("p", "hourly", None));
+    fleet.run(Span::secs(5));
+    assert!(pending(&fleet).is_empty());
+    skip(&mut fleet, HOUR);
+    assert_eq!(pending(&fleet), ["metadata", "volume v"]);
+}
+
+#[test]
+fn a_manual_run_is_shown_but_claims_no_slot() {
+    let mut fleet = fleet();
+    set_policy(&mut fleet, spec("p", "hourly", None));
+    let before = shared_schedules(&fleet.state);
+    fleet.call(rpc::RunBackupPolicy, named("p")).unwrap();
+    assert_eq!(shared_schedules(&fleet.state), before);
+    let now_ms = fleet.wall_ms();
+    assert_eq!(fleet.read(rpc::ListBackupPolicies).policies[0].last_run_ms, now_ms);
+}
+
+#[test]
+fn the_schedules_follow_their_policy_and_leave_a_snapshot_policy_of_its_name_alone() {
+    let mut fleet = fleet();
+    fleet.admin(policy_request("p", "yearly", 0, 1)).unwrap();
+    let full = v1::BackupPolicySpec {
+        repository: Some("r".into()),
+        selector: Some("app=db".into()),
+        keep: Some(v1::Retention { daily: 30, ..Default::default() }),
+        drill_timeout_ms: Some(MINUTE),
+        ..spec("p", "daily Europe/Berlin", Some("weekly"))
+    };
+    set_policy(&mut fleet, full.clone());
+    assert_eq!(fleet.read(rpc::ListBackupPolicies).policies[0].spec, Some(full));
+    assert_eq!(backup_state(&fleet.state).retention("p", "r").unwrap().daily, 30);
+    assert_eq!(fleet.read(rpc::ListPolicies).policies.len(), 1);
+    assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
+
+    set_policy(&mut fleet, spec("p", "daily", None));
+    assert_eq!(shared_schedules(&fleet.state).len(), 1);
+    set_policy(&mut fleet, spec("p", "daily", Some("weekly")));
+    fleet.call(rpc::DeleteBackupPolicy, named("p")).unwrap();
+    assert!(shared_schedules(&fleet.state).is_empty());
+    assert_eq!(fleet.read(rpc::ListPolicies).policies.len(), 1);
+}
+
+#[test]
+fn a_daemon_cannot_write_a_policy() {
+    let refusal = fleet().admin(row_request("p", &BackupPolicy::default())).unwrap_err();
+    assert!(format!("{refusal:?}").contains("together with its schedule"), "{refusal:?}");
+}
+
+#[test]
+fn the_daemons_are_woken_for_their_own_schedules_only() {
+    let mut fleet = fleet();
+    set_policy(&mut fleet, spec("p", "yearly", None));
+    assert!(fleet.last_changes.iter().any(affects_shared_schedules));
+    fleet.admin(policy_request("p", "yearly", 0, 1)).unwrap();
+    fleet.admin(attach_policy_request("p", "v")).unwrap();
+    assert!(!fleet.last_changes.iter().any(affects_shared_schedules));
+}
+
+/// Records a backup of `v`, as a daemon does.
+fn note_backup(fleet: &mut Fleet) {
+    let last = Some(CatalogEntry::default());
+    let status = VolumeStatus { repository: "r".into(), volume: "v".into(), last, ..Default::default() };
+    fleet.admin(row_request(&volume_record_name("r", "v"), &status)).unwrap();
+}
+
+#[test]
+fn drills_wait_for_the_first_backups_of_the_same_minute() {
+    let mut fleet = fleet();
+    set_policy(&mut fleet, spec("p", "hourly", Some("hourly")));
+    // Without a daemon, the backups cannot start, whereas a run without any drill could use up its slot.
+    fleet.admin(row_request("node-1", &DaemonStatus { stopped: true, ..Default::default() })).unwrap();
+    skip(&mut fleet, HOUR);
+    fleet.admin(row_request("node-1", &DaemonStatus::default())).unwrap();
+    fleet.run(Span::secs(5));
+    assert_eq!(pending(&fleet), ["metadata", "volume v"]);
+
+    note_backup(&mut fleet);
+    fleet.until("the drill", 5, |fleet| jobs(fleet, JobKind::Drill) == 1);
+    assert_eq!(claims(&fleet).len(), 2);
+}
