@@ -337,23 +337,20 @@ pub struct RepositoryConfig {
     /// The limit on the bytes per second of all jobs together.
     #[prost(uint64, optional, tag = "6")]
     pub bwlimit: ::core::option::Option<u64>,
-    /// When it was added, in Unix milliseconds.
-    #[prost(uint64, required, tag = "7")]
-    pub added_ms: u64,
     /// Whether a daemon has opened it. Until then, only `ConnectWork` uses it.
-    #[prost(bool, required, tag = "8")]
+    #[prost(bool, required, tag = "7")]
     pub connected: bool,
     /// The ID that the repository at this address must have. Empty until a daemon has opened it.
-    #[prost(string, required, tag = "9")]
+    #[prost(string, required, tag = "8")]
     pub id: ::prost::alloc::string::String,
     /// The counter that a daemon last wrote into the directory, or 0. A node that reads less sees only a copy.
-    #[prost(uint64, required, tag = "10")]
+    #[prost(uint64, required, tag = "9")]
     pub witness: u64,
     /// For how many milliseconds S3 Object Lock protects each new backup.
-    #[prost(uint64, optional, tag = "11")]
+    #[prost(uint64, optional, tag = "10")]
     pub lock_ms: ::core::option::Option<u64>,
     /// The time in Unix milliseconds as of which a versioned bucket is read. The repository is then read-only.
-    #[prost(uint64, optional, tag = "12")]
+    #[prost(uint64, optional, tag = "11")]
     pub as_of_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for RepositoryConfig {
@@ -441,34 +438,44 @@ impl ::prost::Name for MetadataKey {
         "/blockd.rows.MetadataKey".into()
     }
 }
+/// The action of the schedule that backs up the metadata to the repository with the same name, and prunes it.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct StartUpkeep {}
+impl ::prost::Name for StartUpkeep {
+    const NAME: &'static str = "StartUpkeep";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.StartUpkeep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.StartUpkeep".into()
+    }
+}
 /// The results of a repository's upkeep. The row has the name of its `RepositoryConfig`.
 ///
 /// Times are in Unix milliseconds, and 0 stands for never.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct RepositoryStatus {
-    /// When the daily upkeep was last started.
-    #[prost(uint64, required, tag = "1")]
-    pub upkeep_ms: u64,
     /// When all `Catalog`s were last read from the repository.
-    #[prost(uint64, required, tag = "2")]
+    #[prost(uint64, required, tag = "1")]
     pub scanned_ms: u64,
     /// When the cluster's metadata was last backed up.
-    #[prost(uint64, required, tag = "3")]
+    #[prost(uint64, required, tag = "2")]
     pub metadata_ms: u64,
     /// Identifies the wrapped data keys that this backup contains.
-    #[prost(string, required, tag = "4")]
+    #[prost(string, required, tag = "3")]
     pub metadata_keys: ::prost::alloc::string::String,
     /// Why the latest backup of the metadata failed, if it did.
-    #[prost(message, optional, tag = "5")]
+    #[prost(message, optional, tag = "4")]
     pub metadata_failure: ::core::option::Option<Incident>,
     /// When unreferenced data was last removed.
-    #[prost(uint64, required, tag = "6")]
+    #[prost(uint64, required, tag = "5")]
     pub pruned_ms: u64,
     /// When a verification last ended.
-    #[prost(uint64, required, tag = "7")]
+    #[prost(uint64, required, tag = "6")]
     pub verified_ms: u64,
     /// The backups that a verification or a drill has found damaged, and that still exist. At most 200 are listed.
-    #[prost(string, repeated, tag = "8")]
+    #[prost(string, repeated, tag = "7")]
     pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for RepositoryStatus {

@@ -9850,7 +9850,7 @@ pub struct BackupState {
     /// Whether automatic deletions and overwrites wait for a review, because the metadata was restored.
     #[prost(bool, tag = "4")]
     pub is_paused: bool,
-    /// The schedules of backups and drills.
+    /// The schedules of backups, drills and upkeep.
     #[prost(message, repeated, tag = "7")]
     pub schedules: ::prost::alloc::vec::Vec<super::rows::BackupSchedule>,
     /// A number that changes whenever one of the fields above does.

@@ -10,9 +10,7 @@ use errors::{ErrorCode, Failure};
 use schema::backups::health::Warning;
 use schema::backups::state::BackupState;
 use schema::rows::task_work::Work;
-use schema::rows::{
-    DaemonStatus, HostCheck, Need, NeedKind, ReadCacheSecret, RepositoryConfig, RepositoryStatus,
-};
+use schema::rows::{DaemonStatus, HostCheck, Need, NeedKind, ReadCacheSecret, RepositoryConfig};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -106,7 +104,6 @@ async fn check_repository(daemon: &Daemon, name: &str) -> Result<()> {
 /// Reports a locked repository whose latest prune, which renews the locks, has failed or was cancelled.
 fn missed_renewal(state: &BackupState, name: &str) -> Option<Failure> {
     state.find::<RepositoryConfig>(name)?.lock_ms?;
-    let status: RepositoryStatus = state.value(name).unwrap_or_default();
     // The prune of one volume can be refused for reasons that do not concern the repository.
     let prunes = Vec::from_iter(state.tasks.values().filter(
         |task| matches!(&task.work, Work::Prune(work) if work.repository == name && work.volume.is_none()),
@@ -115,7 +112,7 @@ fn missed_renewal(state: &BackupState, name: &str) -> Option<Failure> {
     let is_missed = match latest {
         Some(task) => task.state() != JobState::Done,
         // Later prunes of other repositories or of single volumes may have displaced the task.
-        None => prunes.is_empty() && status.pruned_ms < status.upkeep_ms,
+        None => prunes.is_empty() && state.owes_prune(name),
     };
     let mut failure = Failure::new(
         ErrorCode::REPOSITORY_UNAVAILABLE,

@@ -1,7 +1,7 @@
 //! What the daemons and the health checks read from the schedules. The leader's scheduler runs them.
 
 use crate::backups::state::BackupState;
-use crate::rows::{BackupPolicy, BackupSchedule, StartBackups};
+use crate::rows::{BackupPolicy, BackupSchedule, RepositoryStatus, StartBackups, StartUpkeep};
 use schedule::Retention;
 
 impl BackupState {
@@ -19,6 +19,15 @@ impl BackupState {
             return None;
         }
         Some(self.schedule::<StartBackups>(policy)?.row.keep)
+    }
+
+    /// Returns whether the repository's upkeep has been started, and no prune has succeeded since it was due.
+    #[must_use]
+    pub fn owes_prune(&self, repository: &str) -> bool {
+        let Some(upkeep) = self.schedule::<StartUpkeep>(repository) else { return false };
+        let has_run = upkeep.last_slot_ms != upkeep.row.created_ms;
+        let pruned_ms = self.find::<RepositoryStatus>(repository).map_or(0, |status| status.pruned_ms);
+        has_run && pruned_ms < upkeep.last_slot_ms
     }
 }
 

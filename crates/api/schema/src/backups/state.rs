@@ -254,7 +254,7 @@ pub struct BackupState {
     pub tables: BackupTables,
     /// The tasks, including the ones that have ended recently.
     pub tasks: BTreeMap<JobId, Task>,
-    /// The schedules of backups and drills.
+    /// The schedules of backups, drills and upkeep.
     pub schedules: Vec<BackupSchedule>,
     /// The jumps of the cluster's clock.
     pub timeline: Timeline,

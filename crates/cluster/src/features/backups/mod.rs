@@ -33,6 +33,7 @@ mod schedules;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 pub use self::activity::activity;
 pub(crate) use self::activity::{forget_use, note_activity, restart_age};
@@ -47,7 +48,7 @@ use crate::state::MetaState;
 use crate::stored::{Activity, BackupChange};
 use proto::{Time, VolumeId};
 use schema::backups::state::{BackupState, BackupTables, Task};
-use schema::rows::{Selection, StartBackups, StartDrills, TaskWork};
+use schema::rows::{Selection, StartBackups, StartDrills, StartUpkeep, TaskWork};
 use schema::table::Table;
 use schema::v1;
 
@@ -89,6 +90,7 @@ impl Feature for Leader {
         registry.job::<TaskWork>();
         registry.action::<StartBackups>();
         registry.action::<StartDrills>();
+        registry.action::<StartUpkeep>();
         registry.hooks(&Reactions);
         calls::register(registry);
     }

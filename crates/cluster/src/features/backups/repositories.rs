@@ -2,6 +2,7 @@
 
 use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
+use super::upkeep;
 use crate::core::calls::call::Result;
 use errors::{ErrorCode, Failure, exit};
 use schema::backups::state::{BackupState, Task};
@@ -9,7 +10,7 @@ use schema::backups::{METADATA_PREFIX, volume_record_name};
 use schema::rows::task_work::Work;
 use schema::rows::{
     BackupPolicy, Catalog, ColdVolume, ConnectWork, MetadataKey, Need, ProposedAccess, RepositoryConfig,
-    RepositorySecret, RepositoryStatus, ScanWork, Standby, StandbySource, TierConfig,
+    RepositorySecret, RepositoryStatus, ScanWork, Standby, StandbySource, StartUpkeep, TierConfig,
 };
 use schema::tiers::Tier;
 use schema::v1::{self, EventKind};
@@ -95,9 +96,12 @@ pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryReque
             "give --key-file, and omit --create and --lock",
         ));
     }
-    let plan = Plan::new(cx)
-        .put(&name, &RepositoryConfig { bwlimit, lock_ms, added_ms: cx.now_ms, ..config })
-        .put(&name, &secret);
+    let plan = match config.as_of_ms {
+        None => Plan::new(cx).put_schedule(upkeep::new_schedule(cx, &name)),
+        // A read-only repository gets no upkeep, not even by the schedule of a failed addition under its name.
+        Some(_) => Plan::new(cx).remove_schedule::<StartUpkeep>(&name),
+    };
+    let plan = plan.put(&name, &RepositoryConfig { bwlimit, lock_ms, ..config }).put(&name, &secret);
     Ok(plan.start([Work::Connect(ConnectWork { repository: name, create })]))
 }
 
@@ -195,7 +199,8 @@ pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) ->
     let plan = Plan::new(cx)
         .delete::<RepositoryConfig>(name)
         .delete::<RepositorySecret>(name)
-        .delete::<RepositoryStatus>(name);
+        .delete::<RepositoryStatus>(name)
+        .remove_schedule::<StartUpkeep>(name);
     let plan = cx
         .catalogs(name)
         .fold(plan, |plan, catalog| plan.delete::<Catalog>(&volume_record_name(name, &catalog.volume)));

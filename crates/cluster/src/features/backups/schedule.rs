@@ -12,11 +12,7 @@ use crate::state::MetaState;
 use proto::{Span, Time};
 use schedule::calendar::{DAY, HOUR};
 use schema::backups::state::SharedRow;
-use schema::rows::task_work::Work;
-use schema::rows::{
-    DaemonStatus, DrillResult, Lineage, MetadataWork, PolicyStatus, PruneWork, RepositoryConfig,
-    RepositoryStatus, VolumeStatus,
-};
+use schema::rows::{DaemonStatus, DrillResult, Lineage, PolicyStatus, RepositoryConfig, VolumeStatus};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
 const CLEANUP_INTERVAL: Span = Span::secs(60);
@@ -63,7 +59,6 @@ impl BackupScheduler {
             .filter(|plan| plan.writes() > 0)
             .into_iter()
             .chain(tables.named().filter_map(|(name, run)| policies::continue_run(cx, name, run)))
-            .chain(tables.named().filter_map(|(name, config)| upkeep(cx, name, config)))
             .chain(std::iter::once(cx).filter_map(lifecycle::due))
             // Work that is refused stays due, and the health checks report it as overdue.
             .find_map(|plan| plan.into_valid_change().ok());
@@ -72,26 +67,6 @@ impl BackupScheduler {
             self.next_check = Some(core.now + PLAN_INTERVAL);
         }
     }
-}
-
-/// Once a day, backs up the metadata, and removes the data that deleted backups have left.
-fn upkeep<'a>(cx: &'a BackupContext, name: &str, config: &RepositoryConfig) -> Option<Plan<'a>> {
-    let status: RepositoryStatus = cx.tables.value(name).unwrap_or_default();
-    if !config.connected
-        || config.as_of_ms.is_some()
-        || [status.upkeep_ms, config.added_ms].iter().any(|date| cx.now_ms.abs_diff(*date) < DAY)
-    {
-        return None;
-    }
-    let works = [
-        Work::Metadata(MetadataWork { repository: name.into(), only_new_keys: false }),
-        Work::Prune(PruneWork { repository: name.into(), ..PruneWork::default() }),
-    ];
-    Some(
-        Plan::new(cx)
-            .put(name, &RepositoryStatus { upkeep_ms: cx.now_ms, ..status })
-            .start_unless_pending(works),
-    )
 }
 
 /// Adds the deletion of a table's outdated rows to `plan`, as far as it has room.

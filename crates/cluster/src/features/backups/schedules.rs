@@ -6,7 +6,7 @@ use crate::core::schedules::action::{Run, WHOLE_CLUSTER};
 use crate::registry::Context;
 use crate::state::MetaState;
 use proto::{ScheduleId, Span, Time, VolumeId};
-use schema::rows::{BackupSchedule, ScheduleRow, StartBackups, StartDrills};
+use schema::rows::{BackupSchedule, ScheduleRow, StartBackups, StartDrills, StartUpkeep};
 use schema::table::{Key, KeyChange};
 
 /// The pause between two plans, and before a plan that has met a conflict is made again.
@@ -48,12 +48,15 @@ impl Plan<'_> {
 
 /// Returns whether a plan may write this schedule.
 pub(super) fn is_planned(row: &ScheduleRow) -> bool {
-    row.action.is::<StartBackups>() || row.action.is::<StartDrills>()
+    row.action.is::<StartBackups>() || row.action.is::<StartDrills>() || row.action.is::<StartUpkeep>()
 }
 
 /// Returns the schedules that the backup daemons, the health checks and the metrics read.
 pub fn shared_schedules(state: &MetaState) -> Vec<BackupSchedule> {
-    let rows = state.schedules_of::<StartBackups>().chain(state.schedules_of::<StartDrills>());
+    let rows = state
+        .schedules_of::<StartBackups>()
+        .chain(state.schedules_of::<StartDrills>())
+        .chain(state.schedules_of::<StartUpkeep>());
     let shared = rows.filter_map(|(id, row)| {
         let run = state.schedule_run(id, WHOLE_CLUSTER)?;
         Some(BackupSchedule { row: row.clone(), last_slot_ms: run.last_slot_ms })

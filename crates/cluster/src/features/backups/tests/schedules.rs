@@ -5,11 +5,16 @@ use crate::MetaState;
 use crate::features::backups::{affects_shared_schedules, backup_state, shared_schedules};
 use crate::stored::BackupChange;
 use crate::testing::fleet::Fleet;
-use crate::testing::requests::{attach_policy_request, cancel_request, policy_request, row_request};
+use crate::testing::requests::{
+    attach_policy_request, cancel_request, commit_request, policy_request, row_request,
+};
 use proto::Span;
 use schedule::calendar::{DAY, HOUR, MINUTE};
+use schema::backups::state::SharedRow;
 use schema::backups::volume_record_name;
-use schema::rows::{BackupPolicy, CatalogEntry, DaemonStatus, VolumeStatus};
+use schema::rows::{
+    BackupPolicy, CatalogEntry, DaemonStatus, RepositoryConfig, RepositoryStatus, VolumeStatus,
+};
 use schema::v1::JobKind;
 use schema::{rpc, v1};
 
@@ -199,4 +204,68 @@ fn drills_wait_for_the_first_backups_of_the_same_minute() {
     note_backup(&mut fleet);
     fleet.until("the drill", 5, |fleet| jobs(fleet, JobKind::Drill) == 1);
     assert_eq!(claims(&fleet).len(), 2);
+}
+
+/// Adds a repository. The job that opens it ends with `outcome`.
+fn add_repository(fleet: &mut Fleet, name: &str, as_of_ms: Option<u64>, outcome: v1::JobState) {
+    let access = Some(v1::RepositoryAccess { url: "s3://bucket".into(), as_of_ms, ..Default::default() });
+    let request = v1::AddRepositoryRequest { name: name.into(), access, ..Default::default() };
+    let job = proto::JobId(fleet.call(rpc::AddRepository, request).unwrap().jobs[0]);
+    let mut task = fleet.state.jobs()[&job].clone();
+    task.set_state(outcome);
+    let mut commit = v1::BackupCommit { task: Some(task), ..Default::default() };
+    if outcome == v1::JobState::Done {
+        let config: RepositoryConfig = fleet.state.backups().value(name).unwrap();
+        commit.put.push(RepositoryConfig { connected: true, ..config }.to_row(name));
+    } else {
+        commit.delete.push(RepositoryConfig::row_id(name));
+    }
+    fleet.admin(commit_request(commit)).unwrap();
+}
+
+#[test]
+fn upkeep_begins_after_one_day_and_then_runs_daily() {
+    let mut fleet = fleet();
+    add_repository(&mut fleet, "nas", None, v1::JobState::Done);
+    skip(&mut fleet, DAY - 2 * MINUTE);
+    assert!(pending(&fleet).is_empty());
+    assert!(!backup_state(&fleet.state).owes_prune("nas"));
+    fleet.run(Span::secs(130));
+    assert_eq!(pending(&fleet), ["metadata", "repository nas"]);
+
+    cancel_all(&mut fleet);
+    assert!(backup_state(&fleet.state).owes_prune("nas"));
+    let pruned = RepositoryStatus { pruned_ms: fleet.wall_ms(), ..Default::default() };
+    fleet.admin(row_request("nas", &pruned)).unwrap();
+    assert!(!backup_state(&fleet.state).owes_prune("nas"));
+
+    for _ in 0..2 {
+        skip(&mut fleet, DAY / 2);
+        cancel_all(&mut fleet);
+    }
+    assert_eq!(jobs(&fleet, JobKind::Prune), 2);
+}
+
+#[test]
+fn repositories_that_are_added_together_have_different_times() {
+    let mut fleet = fleet();
+    add_repository(&mut fleet, "nas", None, v1::JobState::Done);
+    add_repository(&mut fleet, "cloud", None, v1::JobState::Done);
+    let schedules = shared_schedules(&fleet.state);
+    assert_ne!(schedules[0].row.times, schedules[1].row.times);
+}
+
+#[test]
+fn a_repository_that_is_gone_or_read_only_keeps_no_schedule() {
+    let mut fleet = fleet();
+    add_repository(&mut fleet, "removed", None, v1::JobState::Done);
+    fleet.call(rpc::RemoveRepository, named("removed")).unwrap();
+    add_repository(&mut fleet, "earlier", None, v1::JobState::Failed);
+    add_repository(&mut fleet, "earlier", Some(1), v1::JobState::Done);
+    assert!(shared_schedules(&fleet.state).is_empty());
+
+    add_repository(&mut fleet, "unreachable", None, v1::JobState::Failed);
+    skip(&mut fleet, DAY);
+    assert!(shared_schedules(&fleet.state).is_empty());
+    assert!(pending(&fleet).is_empty());
 }

@@ -1,0 +1,56 @@
+//! The daily upkeep of a repository. It backs up the metadata, removes the data that deleted backups have left, and
+//! renews the locks.
+
+use super::Leader;
+use super::context::BackupContext;
+use super::plan::Plan;
+use crate::core::schedules::action::{Action, Run, Slot};
+use crate::registry::Context;
+use proto::Span;
+use proto::checksum::xxh3;
+use schedule::Schedule;
+use schedule::calendar::{DAY, MINUTE};
+use schema::rows::task_work::Work;
+use schema::rows::{MetadataWork, PruneWork, RepositoryConfig, ScheduleRow, StartUpkeep};
+
+/// Returns the schedule for a repository that is being added.
+pub fn new_schedule(cx: &BackupContext, repository: &str) -> ScheduleRow {
+    // The time of day is a hash, so that a cluster's repositories take turns, and so do the clusters that share one.
+    let cluster = cx.state.header().cluster.as_ref().map_or(0, |cluster| cluster.id.0);
+    let minute = xxh3(0, format!("{cluster}/{repository}").as_bytes()) % (DAY / MINUTE);
+    let daily =
+        Schedule::parse(&format!("{} {} * * *", minute % 60, minute / 60)).expect("both fields are in range");
+    ScheduleRow::new(repository, vec![daily], &StartUpkeep {}, cx.now_ms)
+}
+
+impl Action for StartUpkeep {
+    type Owner = Leader;
+
+    fn run(&self, owner: &mut Leader, cx: &mut Context, slot: &Slot) -> Run {
+        owner.turns.take(cx, |cx| start_upkeep(cx, slot))
+    }
+}
+
+fn start_upkeep(cx: &BackupContext, slot: &Slot) -> Run {
+    let Some((_, row)) = cx.state.schedules_of::<StartUpkeep>().find(|(id, _)| *id == slot.schedule) else {
+        return Run::Done;
+    };
+    let name = &row.name;
+    let Some(config) = cx.tables.find::<RepositoryConfig>(name) else {
+        // A daemon removes a repository that it cannot open, but has to leave the schedule.
+        return Plan::new(cx)
+            .depend_on::<RepositoryConfig>(name)
+            .remove_schedule::<StartUpkeep>(name)
+            .into_run();
+    };
+    // The first slot is delayed rather than skipped, or the locks could go without a renewal for two days.
+    let is_first_day = cx.now_ms.abs_diff(row.created_ms) < DAY;
+    if is_first_day || !config.connected {
+        return Run::Wait { retry: Span::millis(MINUTE), reason: None };
+    }
+    let works = [
+        Work::Metadata(MetadataWork { repository: name.clone(), only_new_keys: false }),
+        Work::Prune(PruneWork { repository: name.clone(), ..PruneWork::default() }),
+    ];
+    Plan::new(cx).start_unless_pending(works).claim(slot).into_run()
+}
