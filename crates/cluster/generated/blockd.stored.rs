@@ -4821,6 +4821,19 @@ impl ::prost::Name for TierMove {
         "/blockd.stored.TierMove".into()
     }
 }
+/// The action of the schedule that applies the lifecycle rules.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct StartLifecycle {}
+impl ::prost::Name for StartLifecycle {
+    const NAME: &'static str = "StartLifecycle";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.StartLifecycle".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.StartLifecycle".into()
+    }
+}
 /// Creates a volume or a clone, and opens the maintenance session that creates its replica records. The proposer has
 /// resolved the defaults of its class and its project. The result is a `v1.VolumeCreated`.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1242,23 +1242,6 @@ impl ::prost::Name for AgeReset {
         "/blockd.rows.AgeReset".into()
     }
 }
-/// The latest scheduled run of the rules. The row's name is empty.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct LifecycleStatus {
-    /// When the rules were evaluated, in Unix milliseconds.
-    #[prost(uint64, required, tag = "1")]
-    pub run_ms: u64,
-}
-impl ::prost::Name for LifecycleStatus {
-    const NAME: &'static str = "LifecycleStatus";
-    const PACKAGE: &'static str = "blockd.rows";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.rows.LifecycleStatus".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.rows.LifecycleStatus".into()
-    }
-}
 /// The settings of every node's read cache. The row's name is empty. Without the row, the defaults apply.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct ReadCache {

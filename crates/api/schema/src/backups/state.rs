@@ -170,7 +170,6 @@ backup_tables! {
     cold_volumes: ColdVolume for Viewers,
     rules: Rule for Daemons,
     age_resets: AgeReset for Daemons,
-    lifecycle_status: LifecycleStatus for Daemons,
     read_cache: ReadCache for Daemons,
     read_cache_secret: ReadCacheSecret for OnRequest,
 }

@@ -7,7 +7,6 @@ use super::policies;
 use super::schedules::PLAN_INTERVAL;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
-use crate::features::tiers::lifecycle;
 use crate::state::MetaState;
 use proto::{Span, Time};
 use schedule::calendar::{DAY, HOUR};
@@ -59,7 +58,6 @@ impl BackupScheduler {
             .filter(|plan| plan.writes() > 0)
             .into_iter()
             .chain(tables.named().filter_map(|(name, run)| policies::continue_run(cx, name, run)))
-            .chain(std::iter::once(cx).filter_map(lifecycle::due))
             // Work that is refused stays due, and the health checks report it as overdue.
             .find_map(|plan| plan.into_valid_change().ok());
         if let Some(change) = change {

@@ -5,6 +5,7 @@ use super::plan::Plan;
 use crate::core::schedules::action::{Run, WHOLE_CLUSTER};
 use crate::registry::Context;
 use crate::state::MetaState;
+use crate::stored::StartLifecycle;
 use proto::{ScheduleId, Span, Time, VolumeId};
 use schema::rows::{BackupSchedule, ScheduleRow, StartBackups, StartDrills, StartUpkeep};
 use schema::table::{Key, KeyChange};
@@ -48,7 +49,10 @@ impl Plan<'_> {
 
 /// Returns whether a plan may write this schedule.
 pub(super) fn is_planned(row: &ScheduleRow) -> bool {
-    row.action.is::<StartBackups>() || row.action.is::<StartDrills>() || row.action.is::<StartUpkeep>()
+    row.action.is::<StartBackups>()
+        || row.action.is::<StartDrills>()
+        || row.action.is::<StartUpkeep>()
+        || row.action.is::<StartLifecycle>()
 }
 
 /// Returns the schedules that the backup daemons, the health checks and the metrics read.

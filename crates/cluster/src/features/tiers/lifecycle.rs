@@ -3,22 +3,30 @@
 use super::Leader;
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::op::Op;
+use crate::core::schedules::action::{self, Run, Slot};
 use crate::core::sessions::in_use::Part;
 use crate::features::backups::backup_state;
 use crate::features::backups::context::{BackupContext, check_name};
 use crate::features::backups::plan::Plan;
 use crate::features::snapshots::status::snapshot_views;
 use crate::registry::Context;
-use crate::stored::{SnapshotDelete, VolumeTrash};
+use crate::stored::{SnapshotDelete, StartLifecycle, VolumeTrash};
 use errors::{ErrorCode, Failure};
-use proto::VolumeId;
-use schedule::calendar::HOUR;
+use proto::{Span, VolumeId};
+use schedule::Schedule;
+use schedule::calendar::{HOUR, MINUTE};
 use schema::backups::state::Stored;
 use schema::rows::task_work::Work;
-use schema::rows::{LifecycleStatus, LifecycleWork, Rule};
+use schema::rows::{LifecycleWork, Rule, ScheduleRow};
 use schema::tiers::plan::{Inventory, Step};
 use schema::tiers::{Action, Tier};
 use schema::v1::{self, EventKind};
+
+/// The name of the one schedule of all rules. It exists while there is a rule.
+const SCHEDULE_NAME: &str = "lifecycle";
+
+/// A rule skips an object that is being read, so the rules avoid the round minutes at which most backups start.
+const TIMES: &str = "43 * * * *";
 
 fn find(cx: &BackupContext, name: &str) -> Result<Stored<Rule>> {
     let missing = || {
@@ -54,8 +62,10 @@ pub fn set_lifecycle_rule<'a>(
     };
     spec.validate().map_err(refusal)?;
     spec.check_pattern().map_err(|cause| refusal(&cause))?;
-    let plan =
-        Plan::new(cx).report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", spec.describe()));
+    let hourly = Schedule::parse(TIMES).expect("the text is valid");
+    let plan = Plan::new(cx)
+        .put_schedule(ScheduleRow::new(SCHEDULE_NAME, vec![hourly], &StartLifecycle {}, cx.now_ms))
+        .report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", spec.describe()));
     Ok(plan.put(name, &Rule { spec: spec.clone(), changed_ms: cx.now_ms }))
 }
 
@@ -72,9 +82,11 @@ pub fn enable_lifecycle_rule<'a>(
 
 pub fn delete_lifecycle_rule<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = find(cx, &request.name)?.name;
-    Ok(Plan::new(cx)
-        .delete::<Rule>(&name)
-        .report(EventKind::LifecycleRuleDeleted, format!("Deleted rule {name}")))
+    let mut plan = Plan::new(cx).delete::<Rule>(&name);
+    if cx.tables.named::<Rule>().all(|(other, _)| other == name) {
+        plan = plan.remove_schedule::<StartLifecycle>(SCHEDULE_NAME);
+    }
+    Ok(plan.report(EventKind::LifecycleRuleDeleted, format!("Deleted rule {name}")))
 }
 
 /// Returns why a step must not be taken now.
@@ -146,20 +158,29 @@ pub fn delete_by_rule(
     Ok(Reply::Plan(op))
 }
 
-/// Evaluates the rules every hour, and starts a run if they may have something to do.
-pub fn due<'a>(cx: &'a BackupContext) -> Option<Plan<'a>> {
-    let mut rules = enabled(cx);
-    // A changed rule waits for an hour, in which its author can try it with a dry run.
-    let changed_ms = rules.iter().map(|rule| rule.value.changed_ms).max()?;
-    let run_ms = cx.tables.value::<LifecycleStatus>("").unwrap_or_default().run_ms;
-    if [changed_ms, run_ms].iter().any(|time| cx.now_ms.abs_diff(*time) < HOUR) {
-        return None;
+impl action::Action for StartLifecycle {
+    type Owner = Leader;
+
+    fn run(&self, _: &mut Leader, cx: &mut Context, slot: &Slot) -> Run {
+        let cx = &BackupContext::new(cx.core, cx.state, None);
+        let rules = enabled(cx);
+        // A changed rule waits for an hour, in which its author can try it with a dry run.
+        if rules.iter().any(|rule| cx.now_ms.abs_diff(rule.value.changed_ms) < HOUR) {
+            return Run::Wait { retry: Span::millis(MINUTE), reason: None };
+        }
+        if rules.is_empty() || !may_have_steps(cx, rules) {
+            return Run::Done;
+        }
+        Plan::new(cx).start_unless_pending([Work::Lifecycle(LifecycleWork {})]).claim(slot).into_run()
     }
+}
+
+/// Returns whether a run of these rules may find something to do.
+fn may_have_steps(cx: &BackupContext, mut rules: Vec<Stored<Rule>>) -> bool {
     // The sizes are not known here, so each rule is tried alone and without them. The run asks for the exact steps.
     rules.iter_mut().for_each(|rule| rule.value.spec.min_bytes = None);
     let inventory = cx.inventory();
     let snapshots = snapshot_views(cx.state, None);
     let mut steps = rules.chunks(1).flat_map(|rule| inventory.evaluate(rule, &snapshots, cx.now_ms));
-    let work = steps.any(|step| obstacle(cx, &step).is_none()).then_some(Work::Lifecycle(LifecycleWork {}));
-    Some(Plan::new(cx).put("", &LifecycleStatus { run_ms: cx.now_ms }).start_unless_pending(work))
+    steps.any(|step| obstacle(cx, &step).is_none())
 }

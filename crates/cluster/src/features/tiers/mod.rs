@@ -1,15 +1,15 @@
 //! Tiers, standbys, lifecycle rules and the settings of the read cache.
 //!
-//! Their state is in the tables of `features/backups/`, whose scheduler also runs the lifecycle rules.
+//! Their state is in the tables of `features/backups/`, and changes through its plans.
 
 mod cache;
 mod calls;
 mod commands;
-pub(super) mod lifecycle;
+mod lifecycle;
 mod standbys;
 
 use crate::registry::{Feature, Registry};
-use crate::stored::TierMove;
+use crate::stored::{StartLifecycle, TierMove};
 
 schema::tables! {
     /// This feature has no tables of its own.
@@ -23,6 +23,7 @@ pub(crate) struct Leader {}
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
         registry.command::<TierMove>();
+        registry.action::<StartLifecycle>();
         calls::register(registry);
     }
 }

@@ -147,7 +147,7 @@ fn one_percent_costs_under_three(cluster: &Cluster, mib: usize) -> Result<()> {
     cluster.ctl("backup delete --volume large --yes").map(drop)
 }
 
-/// Changes a row as a backup daemon would. Tests date things back with it, because they cannot advance metad's clock.
+/// Changes a row as a backup daemon would. Tests shorten ages with it, because they cannot advance metad's clock.
 pub fn edit_row<T: schema::backups::state::SharedRow>(
     cluster: &Cluster,
     name: &str,

@@ -83,10 +83,9 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     let preview = cluster.json("lifecycle run --dry-run --in 31d")?;
     assert_eq!(preview.strings("steps", "object")?, ["data", "tmp-kept", "tmp-old"]);
 
-    // Makes a rule old enough for the hourly run, and lets it select young volumes.
+    // Lets a rule select young volumes.
     let hasten = |name| {
         edit_row(&cluster, name, |rule: &mut schema::rows::Rule| {
-            rule.changed_ms = 0;
             rule.spec.min_age_ms = Some(1);
             rule.spec.max_accesses_per_day = None;
         })
@@ -102,6 +101,7 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     assert_eq!(cluster.json("volume list --trash")?.strings("volumes", "name")?, ["tmp-old"]);
     wait_until("the move", 90, || Ok(cluster.show("data")?["pool"]["job"].is_null()))?;
     hasten("archive")?;
+    cluster.ctl("lifecycle run")?;
     wait_for_tier(&cluster, "data", "cold")?;
     assert_eq!(cluster.show("data")?.string("hold/kind")?, "cold");
     assert_eq!(cluster.json("volume show --space data")?.uint("referenced_bytes")?, 0);

@@ -3,7 +3,7 @@
 use super::decisions::{fleet, named, pending};
 use crate::MetaState;
 use crate::features::backups::{affects_shared_schedules, backup_state, shared_schedules};
-use crate::stored::BackupChange;
+use crate::stored::{BackupChange, StartLifecycle};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     attach_policy_request, cancel_request, commit_request, policy_request, row_request,
@@ -268,4 +268,46 @@ fn a_repository_that_is_gone_or_read_only_keeps_no_schedule() {
     skip(&mut fleet, DAY);
     assert!(shared_schedules(&fleet.state).is_empty());
     assert!(pending(&fleet).is_empty());
+}
+
+/// Sets a rule that deletes the volumes that have been unused for `age_ms`.
+fn set_rule(fleet: &mut Fleet, name: &str, age_ms: u64) {
+    let rule = v1::LifecycleRule {
+        name: name.into(),
+        enabled: true,
+        min_age_ms: Some(age_ms),
+        action: v1::LifecycleAction::Delete.into(),
+        ..Default::default()
+    };
+    let request = v1::SetLifecycleRuleRequest { rule: Some(rule), ..Default::default() };
+    fleet.call(rpc::SetLifecycleRule, request).unwrap();
+}
+
+#[test]
+fn a_changed_rule_waits_for_an_hour_although_its_slot_comes_earlier() {
+    let mut fleet = fleet();
+    fleet.set("trash", "1d");
+    set_rule(&mut fleet, "old", MINUTE);
+    fleet.run(Span::secs(3590));
+    assert!(pending(&fleet).is_empty());
+    fleet.until("the run", 80, |fleet| pending(fleet) == ["rules"]);
+
+    cancel_all(&mut fleet);
+    fleet.change_leader();
+    fleet.run(Span::secs(5));
+    assert_eq!(claims(&fleet).len(), 1);
+}
+
+#[test]
+fn idle_rules_cost_no_command_and_the_last_one_takes_their_schedule_along() {
+    let mut fleet = fleet();
+    set_rule(&mut fleet, "a", 100 * DAY);
+    set_rule(&mut fleet, "b", 100 * DAY);
+    fleet.log.clear();
+    skip(&mut fleet, 2 * HOUR);
+    assert!(!fleet.log.iter().any(|op| op.is::<BackupChange>()));
+    for (rule, remaining) in [("a", 1), ("b", 0)] {
+        fleet.call(rpc::DeleteLifecycleRule, named(rule)).unwrap();
+        assert_eq!(fleet.state.schedules_of::<StartLifecycle>().count(), remaining);
+    }
 }
