@@ -61,7 +61,7 @@ pub(crate) enum ProposalKey {
     HistoryExpiry,
     /// Giving up a client of a failed node.
     Clients(NodeId),
-    /// A plan of the scheduler of backups.
+    /// A plan of the housekeeping of backups.
     Backups,
     /// The start of an automatic balance job.
     Balance,

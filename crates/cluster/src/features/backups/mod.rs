@@ -22,13 +22,13 @@ mod commands;
 pub(super) mod context;
 mod coverage;
 mod daemons;
+mod housekeeping;
 mod jobs;
 pub(super) mod plan;
 mod policies;
 mod repositories;
 mod results;
 mod review;
-mod schedule;
 mod schedules;
 mod tasks;
 #[cfg(test)]
@@ -40,7 +40,7 @@ pub(crate) use self::activity::{forget_use, note_activity, restart_age};
 pub use self::schedules::{affects_shared_schedules, shared_schedules};
 
 use self::context::BackupContext;
-use self::schedule::BackupScheduler;
+use self::housekeeping::Housekeeping;
 use self::schedules::Turns;
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Context, Feature, Phase, Registry, View};
@@ -80,7 +80,7 @@ pub fn backup_state(state: &MetaState) -> BackupState {
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leader {
-    scheduler: BackupScheduler,
+    housekeeping: Housekeeping,
     turns: Turns,
 }
 
@@ -97,12 +97,12 @@ impl Feature for Leader {
 
     fn maintain(&mut self, cx: &mut Context, phase: Phase) {
         if phase == Phase::Timers {
-            self.scheduler.maintain(cx.core, cx.state);
+            self.housekeeping.maintain(cx.core, cx.state);
         }
     }
 
     fn next_wake(&self) -> Time {
-        self.scheduler.next_wake()
+        self.housekeeping.next_wake()
     }
 
     /// metad adds the warnings that need its measurements, and those that follow from the [`BackupState`] alone.

@@ -186,7 +186,7 @@ fn users(backups: &BackupState, name: &str) -> Vec<String> {
         .collect()
 }
 
-/// The scheduler later removes the results of the repository's backups and drills.
+/// The housekeeping later removes the results of the repository's backups and drills.
 pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = &cx.repository(Some(&request.name))?;
     let users = users(cx.backups(), name).join(", ");

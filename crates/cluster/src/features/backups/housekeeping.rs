@@ -1,5 +1,5 @@
-//! Starts the work that is due, and removes outdated rows. As for snapshot policies, nothing is due while the
-//! leader's clock differs from those of the nodes.
+//! Removes outdated rows, and continues the runs that did not fit into one command. Both wait while the leader's clock
+//! differs from those of the nodes.
 
 use super::context::BackupContext;
 use super::plan::Plan;
@@ -20,7 +20,7 @@ const DELETIONS_MAX: usize = 2000;
 const RENAMES_MAX: usize = 200;
 
 #[derive(Debug, Default)]
-pub(super) struct BackupScheduler {
+pub(super) struct Housekeeping {
     /// `None` while the tables are empty.
     next_check: Option<Time>,
     next_cleanup: Time,
@@ -28,12 +28,12 @@ pub(super) struct BackupScheduler {
     objects: [usize; 3],
 }
 
-impl BackupScheduler {
+impl Housekeeping {
     pub fn next_wake(&self) -> Time {
         self.next_check.unwrap_or(Time::NEVER)
     }
 
-    /// Proposes the first plan that is due, if any.
+    /// Proposes at most one plan, because its new jobs would conflict with the next.
     pub fn maintain(&mut self, core: &mut Core, state: &MetaState) {
         let tables = state.backups();
         if self.next_check.is_some_and(|next| core.now < next) {
@@ -58,7 +58,7 @@ impl BackupScheduler {
             .filter(|plan| plan.writes() > 0)
             .into_iter()
             .chain(tables.named().filter_map(|(name, run)| policies::continue_run(cx, name, run)))
-            // Work that is refused stays due, and the health checks report it as overdue.
+            // A plan that is refused is made again at the next check.
             .find_map(|plan| plan.into_valid_change().ok());
         if let Some(change) = change {
             core.propose_internal(ProposalKey::Backups, change.into());
