@@ -1,4 +1,4 @@
-//! Looks up and removes the rows of sealed generations: named snapshots, fork points and rewind points.
+//! Looks up, changes and removes the rows of sealed generations: named snapshots, fork points and rewind points.
 //!
 //! `seal/` creates these rows. The features decide when they go.
 
@@ -10,6 +10,7 @@ use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::work::{Unit, ViewMap};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
+use std::collections::BTreeMap;
 
 type SnapshotKey = (BranchId, Generation);
 
@@ -154,6 +155,44 @@ impl MetaState {
     /// Returns the uptime at which a protection until the date `until_ms` ends, or 0 for no protection.
     pub(crate) fn protection_uptime(&self, at: u64, until_ms: u64) -> u64 {
         until_ms.checked_sub(at).map_or(0, |left| self.uptime_ms().saturating_add(left))
+    }
+
+    /// Gives an existing snapshot a name that no other snapshot of its volume has.
+    pub(crate) fn rename_snapshot(&mut self, key: SnapshotKey, to: &str) {
+        let row = self.snapshots.get_mut(&key).expect("the caller looked it up");
+        let from = std::mem::replace(&mut row.name, to.to_owned());
+        self.index.snapshots.remove(&(row.volume, from));
+        self.index.snapshots.insert((row.volume, to.to_owned()), key);
+    }
+
+    /// Protects an existing snapshot until the date `until_ms`. 0 removes the protection.
+    pub(crate) fn protect_snapshot(&mut self, at: u64, key: SnapshotKey, until_ms: u64) {
+        let uptime_ms = self.uptime_ms();
+        let until_uptime_ms = self.protection_uptime(at, until_ms);
+        let row = self.snapshots.get_mut(&key).expect("the caller looked it up");
+        // After a jump of the wall clock, a later date can correspond to an earlier uptime.
+        let is_shorter = row.protected_until(at, uptime_ms).is_some_and(|old| until_ms < old);
+        let at_least = if is_shorter { 0 } else { row.protect_until_uptime_ms };
+        row.protect_until_ms = until_ms;
+        row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
+    }
+
+    /// Replaces the labels of an existing snapshot.
+    pub(crate) fn label_snapshot(&mut self, key: SnapshotKey, labels: BTreeMap<String, String>) {
+        self.snapshots.get_mut(&key).expect("the caller looked it up").labels = labels;
+    }
+
+    /// Removes all snapshots of a branch that is being erased, and any seal in progress. The branch's sweep removes
+    /// their stored rows.
+    pub(crate) fn forget_snapshots(&mut self, branch: BranchId) {
+        let rows = self.snapshots.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
+        for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
+            self.index.remove_snapshot(key, &self.snapshots[&key]);
+            // A move writes nothing, so the command stays small however long the history is.
+            self.snapshots.move_to(&mut self.unswept_snapshots, &key);
+        }
+        self.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
+        self.index.sealing.remove(&branch);
     }
 
     pub(crate) fn remove_snapshot(&mut self, branch: BranchId, generation: Generation) {

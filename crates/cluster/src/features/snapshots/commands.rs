@@ -75,13 +75,11 @@ impl Apply for SnapshotRename {
         check_name(to)?;
         let volume = state.sealed_snapshot(key, from)?.volume;
         let old = state.snapshot_name(key.0, key.1);
-        if state.index.snapshots.contains_key(&(volume, to.clone())) {
+        if state.snapshot_named(volume, to).is_some() {
             let name = format!("{}@{to}", state.volumes[&volume].name);
             return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name });
         }
-        state.index.snapshots.remove(&(volume, from.clone()));
-        state.index.snapshots.insert((volume, to.clone()), key);
-        to.clone_into(&mut state.snapshots.get_mut(&key).expect("looked up above").name);
+        state.rename_snapshot(key, to);
         let new = state.snapshot_name(key.0, key.1);
         state.log_event(at, EventKind::SnapshotRenamed { from: old, to: new });
         Ok(AdminResponse::Done)
@@ -105,11 +103,7 @@ impl Apply for SnapshotProtect {
         if shorter && self.force.is_none() {
             return Err(AdminRefusal::ProtectionShortened { name: full_name, until_ms: old });
         }
-        let until_uptime_ms = state.protection_uptime(at, until_ms);
-        let row = state.snapshots.get_mut(&key).expect("looked up above");
-        let at_least = if shorter { 0 } else { row.protect_until_uptime_ms };
-        row.protect_until_ms = until_ms;
-        row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
+        state.protect_snapshot(at, key, until_ms);
         let forced = self.force.clone().filter(|_| shorter);
         state.log_event(at, EventKind::SnapshotProtected { name: full_name, until_ms, forced });
         Ok(AdminResponse::Done)
@@ -129,7 +123,7 @@ impl Apply for SnapshotLabel {
         labels.retain(|k, _| !self.remove.contains(k));
         labels.extend(self.set.clone());
         check_labels(&labels)?;
-        state.snapshots.get_mut(&key).expect("looked up above").labels = labels;
+        state.label_snapshot(key, labels);
         Ok(AdminResponse::Done)
     }
 
@@ -167,17 +161,4 @@ pub(crate) fn check_snapshots_allow_delete(
         return Err(AdminRefusal::HasSnapshots { name: name(), count, snapshots });
     }
     Ok(())
-}
-
-/// Removes all snapshots of a branch that is being erased, and any seal in progress. The branch's sweep removes
-/// their stored rows.
-pub(crate) fn forget_snapshots(state: &mut MetaState, branch: BranchId) {
-    let rows = state.snapshots.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
-    for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
-        state.index.remove_snapshot(key, &state.snapshots[&key]);
-        // A move writes nothing, so the command stays small however long the history is.
-        state.snapshots.move_to(&mut state.unswept_snapshots, &key);
-    }
-    state.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
-    state.index.sealing.remove(&branch);
 }

@@ -8,7 +8,7 @@ pub(crate) mod status;
 mod tests;
 
 pub(crate) use calls::require_erase_if_safety;
-pub(crate) use commands::{apply_snapshot_delete, check_snapshots_allow_delete, forget_snapshots};
+pub(crate) use commands::{apply_snapshot_delete, check_snapshots_allow_delete};
 pub(crate) use policy::commands::{apply_policy_attach, forget_policies, max_snapshots, quota_demand};
 pub use policy::commands::{check_quota, find_policy, policies, policies_of, quota};
 

@@ -189,7 +189,7 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
     // Newest first, because a fork must be erased before its parent.
     let branches: Vec<BranchId> = state.branches_of(id).rev().collect();
     for b in &branches {
-        snapshots::forget_snapshots(state, *b);
+        state.forget_snapshots(*b);
         state.frozen.remove(b);
     }
     state.remove_branch(branch);
