@@ -4039,6 +4039,9 @@ pub struct VolumeConfig {
     /// When the volume expires.
     #[prost(message, optional, tag = "4")]
     pub expiry: ::core::option::Option<Expiry>,
+    /// The tag of the job that has created the volume and still uses it, such as a drill. It is never empty.
+    #[prost(string, optional, tag = "5")]
+    pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for VolumeConfig {
     const NAME: &'static str = "VolumeConfig";
@@ -4894,6 +4897,9 @@ pub struct VolumeSet {
     /// The keys of the labels to remove.
     #[prost(message, required, tag = "5")]
     pub remove_labels: ::proto::SortedSet<String>,
+    /// The tag of the job to which the volume belongs from now on. An empty text removes the tag.
+    #[prost(string, optional, tag = "6")]
+    pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for VolumeSet {
     const NAME: &'static str = "VolumeSet";

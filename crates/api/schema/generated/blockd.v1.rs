@@ -657,9 +657,6 @@ pub struct Marks {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// Identifies the job that has created the volume, while that job does not hold it.
-    #[prost(string, optional, tag = "6")]
-    pub job: ::core::option::Option<::prost::alloc::string::String>,
     /// metad sets this if a host kept the volume's file systems frozen while the snapshot was taken. Without it, a
     /// snapshot counts as crash-consistent.
     #[prost(bool, tag = "10")]
@@ -5058,12 +5055,9 @@ pub struct VolumeConfig {
     /// The keys of the labels to remove.
     #[prost(string, repeated, tag = "3")]
     pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// For the backup daemons: the marks to set.
-    #[prost(message, optional, tag = "4")]
-    pub marks: ::core::option::Option<Marks>,
-    /// For the backup daemons: the marks to remove. Their values do not matter.
-    #[prost(message, optional, tag = "5")]
-    pub unmark: ::core::option::Option<Marks>,
+    /// For the backup daemons: the tag of the job to which the volume belongs. An empty text removes the tag.
+    #[prost(string, optional, tag = "4")]
+    pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for VolumeConfig {
     const NAME: &'static str = "VolumeConfig";
@@ -6524,9 +6518,9 @@ pub struct Volume {
     /// Whether it is encrypted.
     #[prost(bool, tag = "300")]
     pub encrypted: bool,
-    /// The notes of the backup daemons, if there are any.
-    #[prost(message, optional, tag = "201")]
-    pub marks: ::core::option::Option<Marks>,
+    /// The tag of the job that has created it and still uses it. Backup policies skip such a volume.
+    #[prost(string, optional, tag = "201")]
+    pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
     /// Its rewind history, if it has one or is meant to.
     #[prost(message, optional, tag = "321")]
     pub rewind: ::core::option::Option<RewindHistory>,
@@ -6679,9 +6673,9 @@ pub struct VolumeSummary {
     /// Name of the node on which a guest is attached. Empty if there is none.
     #[prost(string, tag = "300")]
     pub attached: ::prost::alloc::string::String,
-    /// The notes of the backup daemons, if there are any.
-    #[prost(message, optional, tag = "203")]
-    pub marks: ::core::option::Option<Marks>,
+    /// The tag of the job that has created it and still uses it. Backup policies skip such a volume.
+    #[prost(string, optional, tag = "203")]
+    pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
     /// Whether it is attached or published, or a guest is expected to reconnect to it.
     #[prost(bool, tag = "204")]
     pub in_use: bool,

@@ -15,7 +15,6 @@ const REPOSITORY: &str = "blockd.backup-for";
 pub const RECALLED: &str = "blockd.backup-recalled";
 /// The stored key of [`Marks::quiesced`](field@Marks::quiesced).
 pub const QUIESCED: &str = "blockd.quiesced";
-const JOB: &str = "blockd.task";
 const BACKUP_PREFIX: &str = "blockd.backup.";
 
 type Stored = BTreeMap<String, String>;
@@ -23,7 +22,7 @@ type Stored = BTreeMap<String, String>;
 /// Returns whether a key of a stored map belongs to a mark.
 #[must_use]
 pub fn is_mark(key: &str) -> bool {
-    [POLICY, PURPOSE, REPOSITORY, RECALLED, QUIESCED, JOB].contains(&key) || key.starts_with(BACKUP_PREFIX)
+    [POLICY, PURPOSE, REPOSITORY, RECALLED, QUIESCED].contains(&key) || key.starts_with(BACKUP_PREFIX)
 }
 
 /// The start of the name of the snapshot that a rollback takes first.
@@ -61,7 +60,6 @@ pub fn decode(stored: &Stored) -> Option<Marks> {
         recalled: stored.contains_key(RECALLED),
         quiesced: stored.contains_key(QUIESCED),
         backups: stored.iter().filter_map(backup).collect(),
-        job: stored.get(JOB).cloned(),
     })
 }
 
@@ -75,7 +73,6 @@ pub fn encode(mut labels: Stored, marks: Option<&Marks>) -> Stored {
         (PURPOSE, (marks.purpose != 0).then(|| marks.purpose().to_string())),
         (RECALLED, marks.recalled.then(String::new)),
         (QUIESCED, marks.quiesced.then(String::new)),
-        (JOB, marks.job.clone()),
     ];
     labels.extend(single.into_iter().filter_map(|(key, value)| Some((key.into(), value?))));
     labels.extend(marks.backups.iter().map(|(name, id)| (format!("{BACKUP_PREFIX}{name}"), id.clone())));
@@ -110,21 +107,13 @@ impl v1::Snapshot {
     }
 }
 
-impl v1::VolumeSummary {
-    /// Returns the job to which the volume belongs although it is not on hold.
-    #[must_use]
-    pub fn creator(&self) -> Option<&str> {
-        self.marks.as_ref()?.job.as_deref()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn stored() -> Stored {
         let pairs = "app=db blockd.backup-policy= blockd.backup-for=r blockd.held=standby blockd.backup-recalled= \
-                     blockd.backup.r=b1 blockd.task=t1";
+                     blockd.backup.r=b1";
         pairs
             .split(' ')
             .filter_map(|pair| pair.split_once('='))
@@ -140,7 +129,6 @@ mod tests {
             repository: Some("r".into()),
             purpose: Purpose::Standby.into(),
             recalled: true,
-            job: Some("t1".into()),
             ..Marks::equal_to("r", "b1")
         };
         assert_eq!(decode(&stored()).as_ref(), Some(&expected));

@@ -244,21 +244,17 @@ pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
             .cause("it did so before the volume was put on hold, so the volume was left as it is")
             .fix("stop that guest, and delete the volume or choose another name"));
     }
-    let mut labels = schema::marks::labels(&new.spec.labels);
+    let mut labels = new.spec.labels.clone();
     // A restored copy is not a disk of the guest until Proxmox VE attaches it.
     labels.remove(schema::selector::PVE_GUEST);
-    configure(daemon, name, v1::VolumeConfig { labels, unmark: created_by(job), ..Default::default() })
-        .await?;
+    // From now on, the hold and the checkpoint identify the volume as the job's.
+    let config = v1::VolumeConfig { labels, created_by_job: Some(String::new()), ..Default::default() };
+    configure(daemon, name, config).await?;
     wait_until_ready(daemon, name).await?;
     Ok(held)
 }
 
-/// Returns the mark of a volume that belongs to the job.
-pub fn created_by(job: &Job) -> Option<Marks> {
-    Some(Marks { job: Some(job.tag()), ..Marks::default() })
-}
-
-/// Changes the labels or the marks of a volume.
+/// Changes the labels of a volume, or the job to which it belongs.
 pub async fn configure(daemon: &Daemon, name: &str, config: v1::VolumeConfig) -> Result<()> {
     let config = Some(config);
     let request = v1::SetVolumeRequest {
@@ -350,7 +346,7 @@ fn was_used(volume: &v1::VolumeSummary) -> bool {
 /// Returns the volume `name` if this task has created it.
 pub async fn created_volume(job: &Job, name: &str) -> Result<Option<v1::VolumeSummary>> {
     let is_ours = |volume: &v1::VolumeSummary| {
-        volume.creator() == Some(&job.tag())
+        volume.created_by_job == Some(job.tag())
             || (volume.hold.is_some() && job.checkpoint().created_id == Some(volume.id))
     };
     Ok(find(&job.daemon, name).await?.filter(is_ours))
@@ -378,7 +374,11 @@ async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
             min_in_sync: if has_own_copies { spec.min_in_sync } else { 0 },
             write_through: spec.write_through.then_some(true),
             fail_when_degraded: spec.fail_when_degraded.then_some(true),
-            config: Some(v1::VolumeConfig { properties, marks: created_by(job), ..Default::default() }),
+            config: Some(v1::VolumeConfig {
+                properties,
+                created_by_job: Some(job.tag()),
+                ..Default::default()
+            }),
             request_id: request_id(),
             ..Default::default()
         }

@@ -29,7 +29,7 @@ impl BackupPolicy {
     /// Returns false for the volumes that no policy backs up: those that are held, retired or still being created.
     #[must_use]
     pub fn can_select(volume: &v1::VolumeSummary) -> bool {
-        volume.hold.is_none() && volume.retired_name.is_empty() && volume.creator().is_none()
+        volume.hold.is_none() && volume.retired_name.is_empty() && volume.created_by_job.is_none()
     }
 }
 

@@ -20,6 +20,8 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// The keys of the labels to remove.
     pub remove_labels: BTreeSet<String>,
+    /// The tag of the job to which the volume belongs. An empty text removes the tag.
+    pub created_by_job: Option<String>,
     /// A new data key, which a new volume takes if it is to be encrypted. Only metad's I/O layer sets it.
     pub key: Option<WrappedKey>,
 }

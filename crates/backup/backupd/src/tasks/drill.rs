@@ -101,8 +101,8 @@ async fn run_command(
 ) -> Result<()> {
     let daemon = &*job.daemon;
     job.step(format!("running {name}"));
-    // The mark keeps backup policies away.
-    let config = v1::VolumeConfig { marks: volumes::created_by(job), ..Default::default() };
+    // The tag keeps backup policies away.
+    let config = v1::VolumeConfig { created_by_job: Some(job.tag()), ..Default::default() };
     volumes::configure(daemon, &volume.name, config).await?;
     job.commit(Commit::new().release(volume.id)).await?;
     let environment = [

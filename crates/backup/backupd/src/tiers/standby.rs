@@ -149,7 +149,8 @@ async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -
             .fix(fix))
     };
     let reason = hold_reason(name);
-    let is_unfinished = |volume: &v1::VolumeSummary| standby.volume_id == 0 && volume.creator().is_some();
+    let is_unfinished =
+        |volume: &v1::VolumeSummary| standby.volume_id == 0 && volume.created_by_job.is_some();
     let held = match volumes::find(daemon, name).await?.filter(|volume| !is_unfinished(volume)) {
         None if standby.volume_id != 0 => return refuse("it was deleted", "add the standby again"),
         None => {
@@ -309,7 +310,7 @@ async fn write(
     let snapshot_name = format!("standby-{}-{}", job.tag(), &target.id[target.id.len().saturating_sub(6)..]);
     let snapshot = held::ensure_snapshot(job, volume, &snapshot_name, marks).await?;
     // Policies select volumes by their labels, which may have changed in the other cluster.
-    let labels = schema::marks::labels(&transfer::spec_of(target).labels);
+    let labels = transfer::spec_of(target).labels;
     let config = v1::VolumeConfig { labels, ..Default::default() };
     let current = volumes::show(daemon, name).await?.labels;
     if config.labels.iter().any(|(key, value)| current.get(key) != Some(value)) {

@@ -255,6 +255,9 @@ pub(crate) fn edited_settings(
     entry.labels.retain(|key, _| !set.remove_labels.contains(key));
     entry.labels.extend(set.labels.clone());
     check_labels(&entry.labels)?;
+    if let Some(tag) = &set.created_by_job {
+        entry.created_by_job = (!tag.is_empty()).then(|| tag.clone());
+    }
     for (&property, value) in &edits {
         let number = value.as_ref().and_then(Value::number);
         match (property, value) {
@@ -293,6 +296,9 @@ pub(crate) fn catalog_edited(state: &mut MetaState, at: u64, set: &VolumeSet, en
     settings.extend(set.labels.iter().map(|(key, value)| format!("label {key}={value}")));
     let removed = set.remove_labels.iter().filter(|key| old.labels.contains_key(*key));
     settings.extend(removed.map(|key| format!("no label {key}")));
+    if entry.created_by_job != old.created_by_job {
+        settings.push(format!("created_by_job={}", entry.created_by_job.as_deref().unwrap_or("none")));
+    }
     set_entry(state, set.volume, entry);
     state.record_change(Change::Limits);
     let name = state.volumes[&set.volume].name.clone();

@@ -176,8 +176,13 @@ pub fn resolve_new(
     });
     let initial =
         initial.into_iter().map(|(property, (value, source))| InitialValue::new(property, value, source));
-    let entry =
-        VolumeConfig { local, initial: initial.collect(), labels: config.labels.clone(), expiry: None };
+    let entry = VolumeConfig {
+        local,
+        initial: initial.collect(),
+        labels: config.labels.clone(),
+        expiry: None,
+        created_by_job: config.created_by_job.clone().filter(|tag| !tag.is_empty()),
+    };
     Ok(Resolved { class, placement, policy, expires_after_ms, entry, key })
 }
 

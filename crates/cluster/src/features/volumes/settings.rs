@@ -9,9 +9,14 @@ use proto::VolumeId;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX};
 use proto::names::project_of;
 use schema::refusal::AdminRefusal;
-use schema::roles::privileges::{ERASE, SET_LIMITS};
+use schema::roles::Callers;
+use schema::roles::privileges::{ERASE, Privilege, SET_LIMITS};
 use schema::rows::Owner;
 use schema::v1;
+
+/// Changing `created_by_job`. Such a volume gets no scheduled backups, and its job may erase it.
+const ASSIGN_TO_JOB: Privilege =
+    Privilege { callers: Callers::CLUSTER_ADMINS, action: "assign a volume to a job" };
 
 /// Converts a chunk size in bytes to its base-2 logarithm. Zero selects the default.
 pub(super) fn chunk_shift(bytes: u64) -> Result<u8> {
@@ -49,10 +54,14 @@ pub(super) fn class_of_new(request: &v1::CreateVolumeRequest) -> Result<Class> {
 
 fn parse_config(call: &Call, config: Option<&v1::VolumeConfig>) -> Result<Config> {
     let Some(config) = config else { return Ok(Config::default()) };
+    if config.created_by_job.is_some() {
+        call.require(ASSIGN_TO_JOB)?;
+    }
     Ok(Config {
         properties: projects::parse_edits(Owner::Volume, &config.properties)?,
-        labels: call.stored_labels(config.labels.clone(), config.marks.as_ref())?,
-        remove_labels: call.stored_keys(&config.remove_labels, config.unmark.as_ref())?,
+        labels: config.labels.clone(),
+        remove_labels: config.remove_labels.iter().cloned().collect(),
+        created_by_job: config.created_by_job.clone(),
         key: None,
     })
 }
@@ -139,6 +148,7 @@ impl Update {
             edits: projects::property_edits(&self.config.properties),
             labels: self.config.labels,
             remove_labels: self.config.remove_labels.into_iter().collect(),
+            created_by_job: self.config.created_by_job,
         }
     }
 

@@ -16,7 +16,6 @@ use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Branch, Phase};
 use proto::{BranchId, DriveId, NodeId, VolumeId};
-use schema::marks;
 use schema::refusal::AdminRefusal;
 use schema::v1::{self, VolumeState, WaitFor};
 
@@ -127,10 +126,8 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         publication: state.publication(id).map(publication),
         retired_name: publications::retired_name(state, id).unwrap_or_default().into(),
         class: projects::class_of(state, id).unwrap_or_default().into(),
-        labels: projects::catalog_entry(state, id)
-            .map(|entry| marks::labels(&entry.labels))
-            .unwrap_or_default(),
-        marks: projects::catalog_entry(state, id).and_then(|entry| marks::decode(&entry.labels)),
+        labels: projects::catalog_entry(state, id).map(|entry| entry.labels.clone()).unwrap_or_default(),
+        created_by_job: projects::catalog_entry(state, id).and_then(|entry| entry.created_by_job.clone()),
         // metad adds this from the nodes' reports.
         used: None,
         bad_blocks: view.core.bad_block_count(state, volume.branch),
@@ -248,10 +245,8 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
             attaches_ms: activity.attaches_ms,
         }),
         class: projects::class_of(state, id).unwrap_or_default().into(),
-        labels: projects::catalog_entry(state, id)
-            .map(|entry| marks::labels(&entry.labels))
-            .unwrap_or_default(),
-        marks: projects::catalog_entry(state, id).and_then(|entry| marks::decode(&entry.labels)),
+        labels: projects::catalog_entry(state, id).map(|entry| entry.labels.clone()).unwrap_or_default(),
+        created_by_job: projects::catalog_entry(state, id).and_then(|entry| entry.created_by_job.clone()),
         published_to: state.publication(id).into_iter().flat_map(|publication| publication.hosts).collect(),
         retired_name: publications::retired_name(state, id).unwrap_or_default().into(),
     }

@@ -93,12 +93,13 @@ fn the_administrator_of_a_project_changes_neither_limits_nor_marks() {
     let unmark = v1::LabelSnapshotRequest { name, unmark: Some(marks.clone()), ..Default::default() };
     let mut requests = vec![
         update_project("quota=1TiB"),
-        marked_snapshot_request("lab/v", "t", marks.clone()),
+        marked_snapshot_request("lab/v", "t", marks),
         Request::new(rpc::LabelSnapshot, unmark),
     ];
-    for config in
-        [config_with("iops=900"), Some(v1::VolumeConfig { marks: Some(marks), ..Default::default() })]
-    {
+    for config in [
+        config_with("iops=900"),
+        Some(v1::VolumeConfig { created_by_job: Some("t1".into()), ..Default::default() }),
+    ] {
         let create = v1::CreateVolumeRequest {
             name: "lab/w".into(),
             size: MIB,
@@ -113,6 +114,21 @@ fn the_administrator_of_a_project_changes_neither_limits_nor_marks() {
         requests.push(Request::new(rpc::SetVolume, set));
     }
     assert_refused(user(Role::Admin, Some("lab")), &requests, ErrorCode::FORBIDDEN);
+}
+
+#[test]
+fn a_volume_belongs_to_a_job_until_the_tag_is_removed_whatever_its_labels() {
+    let mut fleet = site();
+    for (given, expected) in [(None, None), (Some("t1"), Some("t1")), (None, Some("t1")), (Some(""), None)] {
+        let config = Some(v1::VolumeConfig {
+            labels: parse_pairs("blockd.task=t2"),
+            created_by_job: given.map(String::from),
+            ..Default::default()
+        });
+        let set = v1::SetVolumeRequest { name: "lab/v".into(), config, ..Default::default() };
+        fleet.code(Request::new(rpc::SetVolume, set)).unwrap();
+        assert_eq!(fleet.show("lab/v").created_by_job.as_deref(), expected);
+    }
 }
 
 #[test]

@@ -310,9 +310,8 @@ fn propose_cut(cx: &mut Context, drive: DriveId, points: Vec<(BranchId, Generati
 
 fn belongs_to_job(cx: &Context, volume: VolumeId, drives: &[DriveId]) -> bool {
     let state = cx.state;
-    let marks = projects::catalog_entry(state, volume).and_then(|entry| schema::marks::decode(&entry.labels));
     state.hold(volume).is_some()
-        || marks.is_some_and(|marks| marks.job.is_some())
+        || projects::catalog_entry(state, volume).is_some_and(|entry| entry.created_by_job.is_some())
         || drives.iter().any(|drive| cx.core.volumes_being_filled(state, *drive).contains(&volume))
 }
 
