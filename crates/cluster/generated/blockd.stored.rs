@@ -569,7 +569,8 @@ impl ::prost::Name for SnapshotItem {
         "/blockd.stored.SnapshotItem".into()
     }
 }
-/// The result of a command that takes snapshots. They are committed, but may not be sealed yet.
+/// The result of a command that takes snapshots. They are committed, but may not be sealed yet. A rollback and a rewind
+/// return their safety snapshots in it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotsStarted {
     #[prost(message, repeated, tag = "1")]

@@ -5758,6 +5758,23 @@ impl ::prost::Name for RewindVolumesRequest {
         "/blockd.v1.RewindVolumesRequest".into()
     }
 }
+/// The result of a rollback or a rewind.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RolledBack {
+    /// The snapshots that keep the previous contents, as `VOLUME@SNAPSHOT`. Empty if none was taken.
+    #[prost(string, repeated, tag = "1")]
+    pub safety_snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for RolledBack {
+    const NAME: &'static str = "RolledBack";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RolledBack".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RolledBack".into()
+    }
+}
 /// The past minutes to which a volume can be rewound.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RewindHistory {

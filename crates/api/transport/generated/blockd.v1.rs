@@ -735,7 +735,7 @@ pub mod cluster_service_client {
         pub async fn rewind_volumes(
             &mut self,
             request: impl tonic::IntoRequest<super::RewindVolumesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::RolledBack>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.RewindService/RewindVolumes", request.into_request()).await
         }
         /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
@@ -968,7 +968,7 @@ pub mod cluster_service_client {
         pub async fn rollback_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RollbackVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::RolledBack>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/RollbackVolume", request.into_request()).await
         }
         /// Measures the space that a volume and its snapshots occupy. The nodes count in the background, so repeat

@@ -235,13 +235,18 @@ impl Rollback {
             && current.hold.as_ref().is_some_and(|hold| hold.kind() == v1::HoldKind::Importing);
         let request_id = if ends_import { holder_request_id() } else { request_id() };
         let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id };
-        if change.send(request, Rpc::rollback_volume).await?.is_none() {
+        let Some(rolled_back) = change.send(request, Rpc::rollback_volume).await? else {
             return Ok(change.preview());
-        }
+        };
         wait_until_ready(change.control(), volume).await?;
         if ends_import {
             Commit::new().release(current.id).send(change.control()).await?;
         }
-        Ok(Output::message("volume.rollback/1", format!("Rolled volume {volume} back to {snapshot}")))
+        let message = format!("Rolled volume {volume} back to {snapshot}");
+        let previous = rolled_back.safety_snapshots;
+        let kept =
+            text_if(!previous.is_empty(), format!("\nThe previous contents are in {}", list(&previous)));
+        let json = json!({"message": message, "previous": previous});
+        Ok(Output::new("volume.rollback/1", json, message + &kept))
     }
 }

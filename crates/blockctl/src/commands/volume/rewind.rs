@@ -148,20 +148,17 @@ impl Rewind {
             return clone_all(&change, &names, pattern, minute_ms).await;
         }
         let change = context.change(&format!("rewind {object} to {minute}"))?.with_timeout(SEAL_TIMEOUT);
-        if change.send(request, Rpc::rewind_volumes).await?.is_none() {
+        let Some(rewound) = change.send(request, Rpc::rewind_volumes).await? else {
             return Ok(change.preview());
-        }
-        let mut previous = Vec::new();
+        };
+        let previous = rewound.safety_snapshots;
         let mut left_out = BTreeSet::new();
         for name in &names {
             wait_until_ready(change.control(), name).await?;
-            let v1::Volume { snapshots, rewind, .. } = change.control().volume(name).await?;
+            let rewind = change.control().volume(name).await?.rewind;
             left_out.extend(
                 rewind.unwrap_or_default().members.into_iter().filter(|member| !names.contains(member)),
             );
-            let safety =
-                snapshots.iter().rfind(|snapshot| snapshot.starts_with(schema::marks::BEFORE_ROLLBACK));
-            previous.extend(safety.map(|snapshot| format!("{name}@{snapshot}")));
         }
         let mut text =
             format!("Rewound {object} to {minute}\nThe previous contents are in {}", list(&previous));

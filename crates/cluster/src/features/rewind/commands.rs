@@ -17,7 +17,7 @@ use crate::features::{projects, volumes};
 use crate::state::MetaState;
 use crate::stored::{
     HistoryDrop, HistoryExtend, HistoryRecord, IdlePoint, Rewind, RewindItem, RewindPoint, SnapshotItem,
-    SnapshotState, ViewId,
+    SnapshotState, SnapshotsStarted, ViewId,
 };
 use proto::names::project_of;
 use proto::text::format_minute;
@@ -274,7 +274,8 @@ impl Apply for Rewind {
                 &item.plan,
             )?;
         }
-        Ok(AdminResponse::Done)
+        let views = self.items.iter().map(|item| item.safety).collect();
+        Ok(AdminResponse::of(&SnapshotsStarted { views }))
     }
 }
 

@@ -160,8 +160,9 @@ export function rollBack({ volume, snapshot, created_ms: created }) {
     confirm: volume,
     submit: 'Roll back',
     async run() {
-      await request('POST', '/volumes/{volume}/rollback', { volume, snapshot });
-      return `Rolled back volume ${volume} to ${snapshot}`;
+      const result = await request('POST', '/volumes/{volume}/rollback', { volume, snapshot });
+      const previous = result.safety_snapshots.join(', ');
+      return `Rolled back volume ${volume} to ${snapshot}. The previous contents are in ${previous}`;
     },
   });
 }

@@ -202,7 +202,7 @@ fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
     cluster.wait("copy", "healthy")?;
     post(api, "/snapshots", json!({"names": [{"volume": "copy", "snapshot": "first"}]}))?.expect(200)?;
     ensure!(read(api, "/volumes/web/snapshots/monday")?.string("clones/0")? == "copy");
-    eventually(60, || post(api, "/volumes/copy/rollback", json!({"snapshot": "first"}))?.expect(204))?;
+    eventually(60, || post(api, "/volumes/copy/rollback", json!({"snapshot": "first"}))?.expect(200))?;
     ensure!(cluster.snapshots("copy")?.len() == 2, "the rollback took no snapshot of the previous state");
 
     eventually(60, || delete("copy?with_snapshots=true")?.expect(200))?.json()?.uint("retained_until_ms")?;

@@ -2,6 +2,7 @@
 
 use crate::features::rewind::commands::are_one_instant;
 use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::message_of;
 use crate::testing::requests::{
     attach_policy_request, clone_request, delete_request, policy_request, quota_request, rename_request,
     resize_request, restore_request, snapshot_request,
@@ -192,12 +193,14 @@ fn a_group_is_rewound_as_a_whole_and_keeps_what_it_replaces() {
     assert_eq!(fleet.dry_run(1, rewind(&disks, 1)), Ok(AdminResponse::DryRunPassed));
     // The second rewind goes forward again.
     for minute in [1, 2] {
-        fleet.code(rewind(&disks, minute)).unwrap();
+        let response = message_of(rpc::RewindVolumes, fleet.admin_delayed(rewind(&disks, minute)));
         fleet.settle(20);
         for disk in disks {
             let shown = fleet.show(disk);
             assert_eq!(shown.parent, format!("{disk}@{}", format_minute(minute * MINUTE)));
             assert_eq!(shown.snapshots.len() as u64, minute);
+            let newest = format!("{disk}@{}", shown.snapshots.last().unwrap());
+            assert!(response.safety_snapshots.contains(&newest), "{response:?}");
         }
     }
     fleet.state.check();

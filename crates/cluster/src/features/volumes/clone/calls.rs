@@ -5,12 +5,14 @@ use crate::core::calls::call::{Call, Reply, Result, non_empty, required_name};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::core::calls::scope::changes_readers;
+use crate::core::commands::answer::AdminResponse;
 use crate::core::sessions::in_use::Part;
 use crate::features::projects;
 use crate::features::rewind::find_points;
 use crate::features::volumes::Leader;
 use crate::features::volumes::settings::{class_of_new, config_of_new};
-use crate::registry::{Context, Registry};
+use crate::registry::{Context, Registry, View};
+use crate::stored::SnapshotsStarted;
 use proto::NodeId;
 use proto::names::project_of;
 use schema::roles::privileges::{COPY_OUT, ERASE, SET_LIMITS};
@@ -18,8 +20,8 @@ use schema::{rpc, v1};
 
 pub(crate) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CloneVolume, clone, finish::created).issues_numbers();
-    registry.change(rpc::RollbackVolume, roll_back, finish::done).issues_numbers();
-    registry.change(rpc::RewindVolumes, rewind, finish::done).issues_numbers();
+    registry.change(rpc::RollbackVolume, roll_back, rolled_back).issues_numbers();
+    registry.change(rpc::RewindVolumes, rewind, rolled_back).issues_numbers();
 }
 
 fn clone(
@@ -62,12 +64,29 @@ fn clone(
     Ok(Reply::Later)
 }
 
+/// Responds with the safety snapshots of a rollback or a rewind.
+fn rolled_back(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::RolledBack>> {
+    let state = view.state;
+    let mut response = v1::RolledBack::default();
+    if *output == AdminResponse::Done {
+        return Ok(Some(response));
+    }
+    for id in output.get::<SnapshotsStarted>()?.views {
+        // By the time of a retry, the snapshot may be gone, or its volume may have left the caller's project.
+        let volume = state.snapshots().get(&id.key()).and_then(|row| state.volumes().get(&row.volume));
+        if volume.is_some_and(|volume| call.sees(state, &volume.name)) {
+            response.safety_snapshots.push(state.snapshot_name(id.branch, id.generation));
+        }
+    }
+    Ok(Some(response))
+}
+
 fn roll_back(
     leader: &mut Leader,
     cx: &mut Context,
     call: &Call,
     request: v1::RollbackVolumeRequest,
-) -> Result<Reply<v1::Done>> {
+) -> Result<Reply<v1::RolledBack>> {
     if request.no_safety_snapshot {
         call.require(ERASE)?;
     }
@@ -85,11 +104,11 @@ fn rewind(
     cx: &mut Context,
     call: &Call,
     request: v1::RewindVolumesRequest,
-) -> Result<Reply<v1::Done>> {
+) -> Result<Reply<v1::RolledBack>> {
     let v1::RewindVolumesRequest { names, minute_ms, check_only, .. } = request;
     if check_only {
         find_points(cx.state, &names, minute_ms)?;
-        return Ok(Reply::Now(v1::Done {}));
+        return Ok(Reply::Now(v1::RolledBack::default()));
     }
     // The points are looked up after the wait, because the requested minute may still be being recorded.
     let volumes = Vec::from_iter(names.iter().filter_map(|name| find_volume(cx.state, name).ok()));

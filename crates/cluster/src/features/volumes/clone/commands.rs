@@ -18,7 +18,10 @@ use crate::core::commands::validate::check_name;
 use crate::core::placement::plan::Plan;
 use crate::features::{keys, projects, snapshots};
 use crate::state::MetaState;
-use crate::stored::{ForkPoint, ForkPointDrop, Phase, Rollback, Snapshot, SnapshotItem, SnapshotState};
+use crate::stored::{
+    ForkPoint, ForkPointDrop, Phase, Rollback, Snapshot, SnapshotItem, SnapshotState, SnapshotsStarted,
+    ViewId,
+};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -166,7 +169,10 @@ impl Apply for Rollback {
             projects::check_growth(state, self.volume, snapshot.size)?;
         }
         check_safety(state, self.volume, self.current_branch, self.safety)?;
-        apply_rollback(state, at, self.volume, self.current_branch, point, &self.plan)
+        apply_rollback(state, at, self.volume, self.current_branch, point, &self.plan)?;
+        let Some(generation) = self.safety else { return Ok(AdminResponse::Done) };
+        let views = vec![ViewId { branch: self.current_branch, generation }];
+        Ok(AdminResponse::of(&SnapshotsStarted { views }))
     }
 }
 

@@ -407,7 +407,10 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     }
     let token = fleet.begin(0xabcd << 112, safe_rollback_request("v", "a"));
     fleet.run(Span::secs(10));
-    assert_eq!(fleet.admin_responses[&token], Some(done()));
+    let response = message_of(rpc::RollbackVolume, fleet.response(token, 0));
+    assert_eq!(response.safety_snapshots, ["v@before-rollback-abcd0000"]);
+    let retry = fleet.begin(0xabcd << 112, safe_rollback_request("v", "a"));
+    assert_eq!(message_of(rpc::RollbackVolume, fleet.response(retry, 0)), response);
     let (volume, row) = fleet.state.volume_named("v").expect("the object exists");
     let new = row.branch;
     assert_ne!(new, branch);
