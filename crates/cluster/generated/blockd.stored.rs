@@ -407,6 +407,9 @@ pub struct Snapshot {
     /// Set if the row is a rewind point. Its name and its ID are then not unique.
     #[prost(message, optional, tag = "14")]
     pub rewind: ::core::option::Option<RewindPoint>,
+    /// Its relation to backups, and whether it was quiesced.
+    #[prost(message, optional, tag = "15")]
+    pub marks: ::core::option::Option<::schema::v1::Marks>,
 }
 impl ::prost::Name for Snapshot {
     const NAME: &'static str = "Snapshot";
@@ -532,6 +535,15 @@ pub struct SnapshotCreate {
     >,
     #[prost(uint64, required, tag = "3")]
     pub protect_until_ms: u64,
+    #[prost(
+        enumeration = "::schema::v1::SnapshotPurpose",
+        required,
+        tag = "4",
+        default = "Manual"
+    )]
+    pub purpose: i32,
+    #[prost(message, optional, tag = "5")]
+    pub marks: ::core::option::Option<::schema::v1::Marks>,
 }
 impl ::prost::Name for SnapshotCreate {
     const NAME: &'static str = "SnapshotCreate";
@@ -4665,7 +4677,7 @@ impl ::prost::Name for SnapshotProtect {
         "/blockd.stored.SnapshotProtect".into()
     }
 }
-/// Sets and removes labels of a snapshot.
+/// Sets and removes labels and marks of a snapshot.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotLabel {
     #[prost(message, required, tag = "1")]
@@ -4681,6 +4693,14 @@ pub struct SnapshotLabel {
     >,
     #[prost(message, required, tag = "5")]
     pub remove: ::proto::SortedSet<String>,
+    #[prost(message, optional, tag = "6")]
+    pub marks: ::core::option::Option<::schema::v1::Marks>,
+    /// The marks to remove. Their values do not matter.
+    #[prost(message, optional, tag = "7")]
+    pub unmark: ::core::option::Option<::schema::v1::Marks>,
+    /// The new purpose, if it changes.
+    #[prost(enumeration = "::schema::v1::SnapshotPurpose", optional, tag = "8")]
+    pub purpose: ::core::option::Option<i32>,
 }
 impl ::prost::Name for SnapshotLabel {
     const NAME: &'static str = "SnapshotLabel";
@@ -5060,7 +5080,7 @@ impl ::prost::Name for VolumeDelete {
         "/blockd.stored.VolumeDelete".into()
     }
 }
-/// Takes the snapshot that a clone or rollback needs first. Without a name, the snapshot is hidden.
+/// Takes the snapshot that a clone or rollback needs first. With a name it is a safety snapshot, and otherwise hidden.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct ForkPoint {
     #[prost(message, required, tag = "1")]

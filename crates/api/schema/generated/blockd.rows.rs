@@ -1194,6 +1194,9 @@ pub struct ListedSnapshot {
     /// When it was taken, or else when the volume went cold, in Unix milliseconds.
     #[prost(uint64, required, tag = "4")]
     pub created_ms: u64,
+    /// Why it exists.
+    #[prost(enumeration = "super::v1::SnapshotPurpose", required, tag = "5")]
+    pub purpose: i32,
 }
 impl ::prost::Name for ListedSnapshot {
     const NAME: &'static str = "ListedSnapshot";

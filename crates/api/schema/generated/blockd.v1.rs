@@ -633,20 +633,18 @@ impl ::prost::Name for ErrorDetail {
         "/blockd.v1.ErrorDetail".into()
     }
 }
-/// The notes that the backup daemons keep with a snapshot or a volume. Only an administrator of the cluster may change
-/// them.
+/// What is known about a snapshot's contents and its backups. Only an administrator of the cluster may change it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Marks {
-    /// Set if a daemon has created the snapshot, and deletes it once nothing needs it. It names the backup policy that
-    /// retains the snapshot, or is empty.
+    /// The backup policy that retains the snapshot, if one has taken it.
     #[prost(string, optional, tag = "1")]
     pub policy: ::core::option::Option<::prost::alloc::string::String>,
     /// The repository for which a daemon has created the snapshot.
     #[prost(string, optional, tag = "2")]
     pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// A snapshot of a held volume must have a purpose.
-    #[prost(enumeration = "Purpose", tag = "3")]
-    pub purpose: i32,
+    /// metad sets this if the snapshot was created with its ID from a stream. It then holds no writes of a local guest.
+    #[prost(bool, tag = "3")]
+    pub imported: bool,
     /// A recall has restored the snapshot, so its contents are older than its creation time.
     #[prost(bool, tag = "4")]
     pub recalled: bool,
@@ -914,51 +912,6 @@ impl SocketState {
             "SOCKET_STATE_CONNECTED" => Some(Self::Connected),
             "SOCKET_STATE_FENCED" => Some(Self::Fenced),
             "SOCKET_STATE_FAILED" => Some(Self::Failed),
-            _ => None,
-        }
-    }
-}
-/// The reason why a backup daemon has taken a snapshot of a volume that it holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Purpose {
-    /// The volume was not on hold.
-    Unspecified = 0,
-    /// An update of a standby is complete.
-    Standby = 1,
-    /// The contents are being archived.
-    Cold = 2,
-    /// The contents were about to be overwritten.
-    Safety = 3,
-    /// A snapshot of a cold volume is being restored.
-    Recall = 4,
-    /// The restore of the volume is incomplete. The snapshot is empty, and records that fact on the drives.
-    Incomplete = 10,
-}
-impl Purpose {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "PURPOSE_UNSPECIFIED",
-            Self::Standby => "PURPOSE_STANDBY",
-            Self::Cold => "PURPOSE_COLD",
-            Self::Safety => "PURPOSE_SAFETY",
-            Self::Recall => "PURPOSE_RECALL",
-            Self::Incomplete => "PURPOSE_INCOMPLETE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "PURPOSE_UNSPECIFIED" => Some(Self::Unspecified),
-            "PURPOSE_STANDBY" => Some(Self::Standby),
-            "PURPOSE_COLD" => Some(Self::Cold),
-            "PURPOSE_SAFETY" => Some(Self::Safety),
-            "PURPOSE_RECALL" => Some(Self::Recall),
-            "PURPOSE_INCOMPLETE" => Some(Self::Incomplete),
             _ => None,
         }
     }
@@ -1737,6 +1690,22 @@ pub enum SnapshotPurpose {
     ForkPoint = 3,
     /// It is a point of its volume's rewind history, and is hidden.
     Rewind = 4,
+    /// It keeps contents that were about to be replaced, for example by a rollback.
+    Safety = 5,
+    /// A backup daemon has taken it for a backup, and deletes it once nothing needs it.
+    Backup = 6,
+    /// An update of a standby is complete.
+    Standby = 7,
+    /// The contents are being archived.
+    Cold = 8,
+    /// An incremental import has taken it, and makes it a manual snapshot before it releases the volume.
+    Import = 9,
+    /// The restore of the volume is incomplete. The snapshot is empty, and records that fact on the drives.
+    Incomplete = 10,
+    /// It is a member of a group snapshot of a container orchestrator.
+    Group = 11,
+    /// The read-only users of a published volume share it.
+    Readers = 12,
 }
 impl SnapshotPurpose {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1750,6 +1719,14 @@ impl SnapshotPurpose {
             Self::Scheduled => "SNAPSHOT_PURPOSE_SCHEDULED",
             Self::ForkPoint => "SNAPSHOT_PURPOSE_FORK_POINT",
             Self::Rewind => "SNAPSHOT_PURPOSE_REWIND",
+            Self::Safety => "SNAPSHOT_PURPOSE_SAFETY",
+            Self::Backup => "SNAPSHOT_PURPOSE_BACKUP",
+            Self::Standby => "SNAPSHOT_PURPOSE_STANDBY",
+            Self::Cold => "SNAPSHOT_PURPOSE_COLD",
+            Self::Import => "SNAPSHOT_PURPOSE_IMPORT",
+            Self::Incomplete => "SNAPSHOT_PURPOSE_INCOMPLETE",
+            Self::Group => "SNAPSHOT_PURPOSE_GROUP",
+            Self::Readers => "SNAPSHOT_PURPOSE_READERS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1760,6 +1737,14 @@ impl SnapshotPurpose {
             "SNAPSHOT_PURPOSE_SCHEDULED" => Some(Self::Scheduled),
             "SNAPSHOT_PURPOSE_FORK_POINT" => Some(Self::ForkPoint),
             "SNAPSHOT_PURPOSE_REWIND" => Some(Self::Rewind),
+            "SNAPSHOT_PURPOSE_SAFETY" => Some(Self::Safety),
+            "SNAPSHOT_PURPOSE_BACKUP" => Some(Self::Backup),
+            "SNAPSHOT_PURPOSE_STANDBY" => Some(Self::Standby),
+            "SNAPSHOT_PURPOSE_COLD" => Some(Self::Cold),
+            "SNAPSHOT_PURPOSE_IMPORT" => Some(Self::Import),
+            "SNAPSHOT_PURPOSE_INCOMPLETE" => Some(Self::Incomplete),
+            "SNAPSHOT_PURPOSE_GROUP" => Some(Self::Group),
+            "SNAPSHOT_PURPOSE_READERS" => Some(Self::Readers),
             _ => None,
         }
     }
@@ -6099,9 +6084,12 @@ pub struct Snapshot {
     /// `VOLUME@SNAPSHOT`, which is also the name of its NBD export.
     #[prost(string, tag = "300")]
     pub full_name: ::prost::alloc::string::String,
-    /// The notes of the backup daemons, if there are any.
+    /// What is known about its contents and its backups, if anything.
     #[prost(message, optional, tag = "41")]
     pub marks: ::core::option::Option<Marks>,
+    /// Why it exists. This decides which limit it counts against, and who may delete it.
+    #[prost(enumeration = "SnapshotPurpose", tag = "42")]
+    pub purpose: i32,
 }
 impl ::prost::Name for Snapshot {
     const NAME: &'static str = "Snapshot";
@@ -6154,6 +6142,10 @@ pub struct CreateSnapshotsRequest {
     /// For the backup daemons: the marks of the new snapshots.
     #[prost(message, optional, tag = "6")]
     pub marks: ::core::option::Option<Marks>,
+    /// The default is `manual`. Only the cluster's administrators may choose a purpose that is exempt from quotas. No
+    /// caller may choose `scheduled`, or the purpose of a hidden snapshot.
+    #[prost(enumeration = "SnapshotPurpose", tag = "7")]
+    pub purpose: i32,
 }
 impl ::prost::Name for CreateSnapshotsRequest {
     const NAME: &'static str = "CreateSnapshotsRequest";
@@ -6171,8 +6163,8 @@ pub struct ListSnapshotsRequest {
     /// Volume name. If empty, the snapshots of all volumes are returned.
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
-    /// Whether to include the manual snapshots that are in the cold tier with their volume. Only their names, ids, sizes
-    /// and creation times are known.
+    /// Whether to include the manual snapshots that are in the cold tier with their volume. Only their names, ids, sizes,
+    /// purposes and creation times are known.
     #[prost(bool, tag = "12")]
     pub include_cold: bool,
 }
@@ -6296,6 +6288,9 @@ pub struct LabelSnapshotRequest {
     /// For the backup daemons: the marks to remove. Their values do not matter.
     #[prost(message, optional, tag = "6")]
     pub unmark: ::core::option::Option<Marks>,
+    /// For imports: the new purpose. The only possible change is from `import` to `manual`.
+    #[prost(enumeration = "SnapshotPurpose", tag = "7")]
+    pub purpose: i32,
 }
 impl ::prost::Name for LabelSnapshotRequest {
     const NAME: &'static str = "LabelSnapshotRequest";
@@ -13952,7 +13947,6 @@ words!(RebuildPace);
 words!(HoldKind);
 words!(MountState);
 words!(SocketState);
-words!(Purpose);
 words!(EventKind);
 words!(JobKind);
 words!(SnapshotPurpose);

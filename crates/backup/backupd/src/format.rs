@@ -5,7 +5,8 @@
 //! [`repository::cluster`] has the properties that `blockctl` reads too.
 
 use proto::JobId;
-use schema::{marks, rows, v1};
+use schema::v1::SnapshotPurpose;
+use schema::{rows, v1};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -92,8 +93,49 @@ pub struct ColdCopy {
 impl ColdCopy {
     /// Returns the volume's row as the metadata stores it.
     pub fn row(&self) -> rows::ColdVolume {
-        self.record.clone().into()
+        let mut row = rows::ColdVolume::from(self.record.clone());
+        let purposes = BTreeMap::from_iter(self.snapshots.iter().map(|cold| (&cold.id, cold.purpose())));
+        for listed in row.snapshots.iter_mut().flat_map(|list| &mut list.all) {
+            if let Some(purpose) = purposes.get(&listed.id).copied() {
+                listed.set_purpose(purpose);
+            }
+        }
+        row
     }
+}
+
+// The keys under which a cold snapshot has its purpose and its marks among its labels.
+const PURPOSE: &str = "blockd.held";
+/// Present for every snapshot that a daemon may delete. Its value is empty if no policy has taken the snapshot.
+const POLICY: &str = "blockd.backup-policy";
+const REPOSITORY: &str = "blockd.backup-for";
+const RECALLED: &str = "blockd.backup-recalled";
+const QUIESCED: &str = "blockd.quiesced";
+const IMPORTED: &str = "blockd.imported";
+/// The name of a repository follows, and the value is the ID of a backup there.
+const BACKUP_PREFIX: &str = "blockd.backup.";
+
+/// The values of [`PURPOSE`]. A snapshot with any other purpose, such as that of a policy, returns as a manual one.
+const PURPOSE_WORDS: [(&str, SnapshotPurpose); 7] = [
+    ("backup", SnapshotPurpose::Backup),
+    ("cold", SnapshotPurpose::Cold),
+    ("group", SnapshotPurpose::Group),
+    ("incomplete", SnapshotPurpose::Incomplete),
+    ("readers", SnapshotPurpose::Readers),
+    ("safety", SnapshotPurpose::Safety),
+    ("standby", SnapshotPurpose::Standby),
+];
+/// The purposes that 0.2.0 expressed only by the start of a snapshot's name.
+const PURPOSE_PREFIXES: [(&str, SnapshotPurpose); 4] = [
+    ("before-rollback-", SnapshotPurpose::Safety),
+    ("before-recovery-", SnapshotPurpose::Safety),
+    ("csi-group-", SnapshotPurpose::Group),
+    ("csi-readers-", SnapshotPurpose::Readers),
+];
+
+fn is_mark(key: &str) -> bool {
+    [PURPOSE, POLICY, REPOSITORY, RECALLED, QUIESCED, IMPORTED].contains(&key)
+        || key.starts_with(BACKUP_PREFIX)
 }
 
 /// A snapshot of a cold volume.
@@ -103,8 +145,11 @@ pub struct ColdSnapshot {
     pub name: String,
     /// Its ID of 16 bytes.
     pub id: Vec<u8>,
-    /// Its labels, and its marks under keys that begin with `blockd.`.
+    /// Its labels, and its purpose and marks under keys that begin with `blockd.`.
     labels: BTreeMap<String, String>,
+    /// Its labels that have the key of a mark. They are kept apart, so that a user cannot forge a mark.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    escaped_labels: BTreeMap<String, String>,
     /// The ID of its backup.
     pub backup: String,
 }
@@ -112,22 +157,64 @@ pub struct ColdSnapshot {
 impl ColdSnapshot {
     /// Describes a snapshot that equals the backup with this ID.
     pub fn new(snapshot: &v1::Snapshot, backup: String) -> ColdSnapshot {
-        ColdSnapshot {
-            name: snapshot.name.clone().unwrap_or_default().snapshot,
-            id: snapshot.id.clone(),
-            labels: marks::encode(snapshot.labels.clone(), snapshot.marks.as_ref()),
-            backup,
+        let (escaped_labels, mut labels): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            snapshot.labels.clone().into_iter().partition(|(key, _)| is_mark(key));
+        let known = PURPOSE_WORDS.into_iter().find(|(_, purpose)| *purpose == snapshot.purpose());
+        let (word, purpose) = known.unwrap_or(("manual", SnapshotPurpose::Manual));
+        let v1::Marks { policy, repository, imported, recalled, backups, quiesced } = snapshot.marks();
+        let single = [
+            (POLICY, policy.or_else(|| (!purpose.is_permanent()).then(String::new))),
+            (REPOSITORY, repository),
+            (RECALLED, recalled.then(String::new)),
+            (QUIESCED, quiesced.then(String::new)),
+            (IMPORTED, imported.then(|| "true".to_owned())),
+        ];
+        labels.extend(single.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+        labels.extend(backups.into_iter().map(|(name, id)| (format!("{BACKUP_PREFIX}{name}"), id)));
+
+        let name = snapshot.name.clone().unwrap_or_default().snapshot;
+        let mut cold = ColdSnapshot { name, id: snapshot.id.clone(), labels, escaped_labels, backup };
+        // The word is omitted where the rest implies it, as it was in 0.2.0.
+        if cold.purpose() != purpose {
+            cold.labels.insert(PURPOSE.into(), word.into());
         }
+        cold
     }
 
     /// Returns the labels that users have given the snapshot.
     pub fn labels(&self) -> BTreeMap<String, String> {
-        marks::labels(&self.labels)
+        let plain = self.labels.clone().into_iter().filter(|(key, _)| !is_mark(key));
+        plain.chain(self.escaped_labels.clone()).collect()
+    }
+
+    /// Returns the purpose with which the snapshot is recalled.
+    pub fn purpose(&self) -> SnapshotPurpose {
+        // An interrupted recall or import of 0.2.0 has left the word `recall` on a snapshot that had no word.
+        if let Some(word) = self.labels.get(PURPOSE).map(String::as_str).filter(|word| *word != "recall") {
+            let known = PURPOSE_WORDS.into_iter().find(|(other, _)| *other == word);
+            return known.map_or(SnapshotPurpose::Manual, |(_, purpose)| purpose);
+        }
+        match PURPOSE_PREFIXES.into_iter().find(|(prefix, _)| self.name.starts_with(*prefix)) {
+            Some((_, purpose)) => purpose,
+            None if self.labels.contains_key(POLICY) => SnapshotPurpose::Backup,
+            None => SnapshotPurpose::Manual,
+        }
     }
 
     /// Returns the snapshot's marks, which may be empty.
     pub fn marks(&self) -> v1::Marks {
-        marks::decode(&self.labels).unwrap_or_default()
+        let labels = &self.labels;
+        let backups = labels
+            .iter()
+            .filter_map(|(key, id)| Some((key.strip_prefix(BACKUP_PREFIX)?.to_owned(), id.clone())));
+        v1::Marks {
+            policy: labels.get(POLICY).filter(|name| !name.is_empty()).cloned(),
+            repository: labels.get(REPOSITORY).cloned(),
+            imported: labels.contains_key(IMPORTED),
+            recalled: labels.contains_key(RECALLED),
+            backups: backups.collect(),
+            quiesced: labels.contains_key(QUIESCED),
+        }
     }
 }
 
@@ -176,7 +263,7 @@ impl From<rows::ColdVolume> for ColdVolume {
             rows::ColdState::Conflict => ColdState::Conflict,
         };
         let rows::ColdVolume { volume, branch, repository, bytes, since_ms, size, snapshots, .. } = row;
-        let convert = |rows::ListedSnapshot { name, id, size, created_ms }| ListedSnapshot {
+        let convert = |rows::ListedSnapshot { name, id, size, created_ms, .. }| ListedSnapshot {
             name,
             id,
             size,
@@ -203,6 +290,8 @@ impl From<ColdVolume> for rows::ColdVolume {
             id,
             size,
             created_ms,
+            // `ColdCopy::row` takes the real purpose from the `ColdSnapshot`.
+            purpose: SnapshotPurpose::Manual.into(),
         };
         let snapshots =
             snapshots.map(|list| rows::ListedSnapshots { all: list.into_iter().map(convert).collect() });
@@ -235,8 +324,13 @@ mod tests {
 
     #[test]
     fn a_cold_copy_keeps_its_json() {
-        let listed =
-            rows::ListedSnapshot { name: "first".into(), id: vec![1, 255], size: 8192, created_ms: 1000 };
+        let listed = rows::ListedSnapshot {
+            name: "first".into(),
+            id: vec![1, 255],
+            size: 8192,
+            created_ms: 1000,
+            purpose: SnapshotPurpose::Safety.into(),
+        };
         let row = rows::ColdVolume {
             volume: "db".into(),
             branch: 7,
@@ -251,10 +345,10 @@ mod tests {
             name: Some(v1::SnapshotName::new("db", "first")),
             id: vec![1, 255],
             labels: [("app".into(), "db".into())].into(),
+            purpose: SnapshotPurpose::Safety.into(),
             marks: Some(v1::Marks {
                 policy: Some("daily".into()),
                 repository: Some("offsite".into()),
-                purpose: v1::Purpose::Safety.into(),
                 recalled: true,
                 quiesced: true,
                 ..v1::Marks::equal_to("offsite", "b1")
@@ -269,6 +363,49 @@ mod tests {
         let snapshots = vec![ColdSnapshot::new(&snapshot, "b1".into())];
         let written = ColdCopy { record: row.into(), snapshots, contents: "b2".into() };
         assert_eq!(json!(written), from_str::<Value>(COLD_COPY).unwrap());
+    }
+
+    fn snapshot_with(name: &str, purpose: SnapshotPurpose) -> v1::Snapshot {
+        let name = Some(v1::SnapshotName::new("db", name));
+        v1::Snapshot { name, purpose: purpose.into(), ..v1::Snapshot::default() }
+    }
+
+    #[test]
+    fn the_purposes_in_existing_cold_copies_keep_their_json() {
+        for (name, labels, purpose) in [
+            ("s", json!({}), SnapshotPurpose::Manual),
+            ("s", json!({"blockd.backup-policy": ""}), SnapshotPurpose::Backup),
+            ("s", json!({"blockd.backup-policy": "", "blockd.held": "standby"}), SnapshotPurpose::Standby),
+            ("diverged-1", json!({"blockd.held": "safety"}), SnapshotPurpose::Safety),
+            ("before-rollback-1", json!({}), SnapshotPurpose::Safety),
+            ("csi-group-1", json!({}), SnapshotPurpose::Group),
+            ("csi-readers-1", json!({}), SnapshotPurpose::Readers),
+        ] {
+            let stored = json!({"backup": "b1", "id": [], "labels": labels, "name": name});
+            let read: ColdSnapshot = from_str(&stored.to_string()).unwrap();
+            assert_eq!(read.purpose(), purpose, "{stored}");
+            assert_eq!(read.marks(), v1::Marks::default(), "{stored}");
+            assert_eq!(json!(ColdSnapshot::new(&snapshot_with(name, purpose), "b1".into())), stored);
+        }
+    }
+
+    #[test]
+    fn neither_a_name_nor_a_label_changes_what_returns_from_the_cold_tier() {
+        let forged = [(PURPOSE, "standby"), (POLICY, "daily"), ("blockd.backup.offsite", "b9")];
+        let labels = BTreeMap::from(forged.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        let kept = PURPOSE_WORDS.map(|(_, purpose)| (purpose, purpose));
+        let manual = [SnapshotPurpose::Manual, SnapshotPurpose::Scheduled]
+            .map(|purpose| (purpose, SnapshotPurpose::Manual));
+        for (purpose, expected) in kept.into_iter().chain(manual) {
+            for name in ["s", "before-rollback-1", "csi-readers-1"] {
+                let snapshot = v1::Snapshot { labels: labels.clone(), ..snapshot_with(name, purpose) };
+                let stored = json!(ColdSnapshot::new(&snapshot, "b1".into())).to_string();
+                let read: ColdSnapshot = from_str(&stored).unwrap();
+                assert_eq!(read.purpose(), expected, "{stored}");
+                assert_eq!(read.labels(), labels, "{stored}");
+                assert_eq!(read.marks(), v1::Marks::default(), "{stored}");
+            }
+        }
     }
 
     #[test]

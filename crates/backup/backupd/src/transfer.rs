@@ -7,7 +7,7 @@ use crate::repositories::Repo;
 use crate::space::{self, Reservation};
 use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
-use api::v1::{self, Purpose};
+use api::v1::{self, SnapshotPurpose};
 use bytes::Bytes;
 use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
@@ -55,7 +55,7 @@ pub struct BackupOptions {
     pub is_only_copy: bool,
 }
 
-/// Returns the backup that a snapshot is labelled to equal, if that still exists.
+/// Returns the backup that a snapshot is marked to equal, if that still exists.
 ///
 /// # Errors
 ///
@@ -83,7 +83,7 @@ async fn find_base(
     Ok(None)
 }
 
-/// Returns whether the snapshot's name still refers to the same snapshot. NBD and labels go by names.
+/// Returns whether the snapshot's name still refers to the same snapshot. NBD and marks go by names.
 async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> {
     let (volume, name) = volumes::names(snapshot);
     match volumes::snapshot(daemon, volume, name).await {
@@ -99,7 +99,7 @@ async fn is_outdated(
     snapshot: &v1::Snapshot,
     newest: Option<&Manifest>,
 ) -> Result<bool> {
-    if snapshot.marks().recalled || snapshot.marks().purpose() == Purpose::Safety {
+    if snapshot.marks().recalled || snapshot.purpose() == SnapshotPurpose::Safety {
         return Ok(true);
     }
     let Some(newest) = newest.filter(|newest| !newest.is_historical()) else { return Ok(false) };
@@ -115,8 +115,8 @@ async fn is_outdated(
     Ok(recorded.or(equal.map(position)).is_none_or(|newest| newest > position(snapshot)))
 }
 
-/// Backs up a sealed snapshot, and labels it as equal to the backup. Only the changes are read if an earlier snapshot
-/// has such a label. If the snapshot already has a backup, that is returned.
+/// Backs up a sealed snapshot, and marks it as equal to the backup. Only the changes are read if an earlier snapshot
+/// has such a mark. If the snapshot already has a backup, that is returned.
 ///
 /// The caller should then call [`Repo::refresh_catalog`].
 ///

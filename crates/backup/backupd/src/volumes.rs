@@ -3,7 +3,7 @@
 use crate::format::VolumeSpec;
 use crate::{Daemon, Error, Job, Result};
 use api::dry_run;
-use api::v1::{self, Marks};
+use api::v1::{self, Marks, SnapshotPurpose};
 use client::backup_rows::Commit;
 pub use client::backup_rows::holder_request_id;
 use client::control::{ControlError, Rpc, request_id};
@@ -65,17 +65,19 @@ pub fn names(snapshot: &v1::Snapshot) -> (&str, &str) {
     snapshot.name.as_ref().map_or(("", ""), |name| (&name.volume, &name.snapshot))
 }
 
-/// Snapshots `volumes` at the same instant. For a held volume, the marks must have a purpose.
+/// Snapshots `volumes` at the same instant. For a held volume, the purpose must be one that a hold allows.
 pub async fn create_snapshots(
     daemon: &Daemon,
     volumes: &[String],
     name: &str,
+    purpose: SnapshotPurpose,
     marks: Marks,
 ) -> Result<Vec<v1::Snapshot>> {
     let names =
         volumes.iter().map(|volume| v1::SnapshotName { volume: volume.clone(), snapshot: name.into() });
     let request = v1::CreateSnapshotsRequest {
         names: names.collect(),
+        purpose: purpose.into(),
         marks: Some(marks),
         request_id: request_id(),
         ..Default::default()
@@ -101,7 +103,7 @@ pub async fn set_backup_of(
 }
 
 /// Sets and removes marks of a snapshot.
-pub async fn change_marks(
+async fn change_marks(
     daemon: &Daemon,
     snapshot: &v1::Snapshot,
     marks: Option<Marks>,

@@ -7,7 +7,7 @@ use crate::state::MetaState;
 use crate::stored::RunOrigin;
 use proto::{BranchId, Generation, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
-use std::collections::BTreeMap;
+use schema::v1::SnapshotPurpose;
 
 /// Something that the current command has done. `at` is its timestamp in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -49,12 +49,12 @@ pub(crate) trait Hooks: Sync {
         Ok(())
     }
 
-    /// Fails if the volume may not have another snapshot with these labels.
+    /// Fails if the volume may not have another snapshot with this purpose.
     fn check_snapshot(
         &self,
         _state: &MetaState,
         _volume: VolumeId,
-        _labels: &BTreeMap<String, String>,
+        _purpose: SnapshotPurpose,
     ) -> Result<(), AdminRefusal> {
         Ok(())
     }
@@ -80,8 +80,8 @@ impl MetaState {
     pub(crate) fn check_snapshot_with_features(
         &self,
         volume: VolumeId,
-        labels: &BTreeMap<String, String>,
+        purpose: SnapshotPurpose,
     ) -> Result<(), AdminRefusal> {
-        REGISTERED.hooks.iter().try_for_each(|hooks| hooks.check_snapshot(self, volume, labels))
+        REGISTERED.hooks.iter().try_for_each(|hooks| hooks.check_snapshot(self, volume, purpose))
     }
 }

@@ -300,7 +300,7 @@ impl World {
     pub fn protected_snapshot(&mut self, volume: VolumeId, name: &str, protect_until_ms: u64) -> AdminResult {
         let branch = self.state.volumes()[&volume].branch;
         let items = vec![SnapshotItem { volume, branch, name: name.into(), id: SnapshotId(7) }];
-        self.admin(SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms })
+        self.admin(SnapshotCreate { items, protect_until_ms, ..Default::default() })
     }
 
     pub fn snapshot_names(&self, volume: VolumeId) -> Vec<String> {

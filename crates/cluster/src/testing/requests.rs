@@ -154,6 +154,12 @@ pub fn snapshot_message(volume: &str, snapshot: &str) -> v1::CreateSnapshotsRequ
     v1::CreateSnapshotsRequest { names: vec![snapshot_name(volume, snapshot)], ..Default::default() }
 }
 
+pub fn snapshot_request_for(volume: &str, snapshot: &str, purpose: v1::SnapshotPurpose) -> Request {
+    let message =
+        v1::CreateSnapshotsRequest { purpose: purpose.into(), ..snapshot_message(volume, snapshot) };
+    Request::new(rpc::CreateSnapshots, message)
+}
+
 /// Takes a snapshot with marks, as a backup daemon does.
 pub fn marked_snapshot_request(volume: &str, snapshot: &str, marks: v1::Marks) -> Request {
     let message = v1::CreateSnapshotsRequest { marks: Some(marks), ..snapshot_message(volume, snapshot) };

@@ -314,7 +314,7 @@ impl CommandBuilder<'_> {
                 if kind == 33 {
                     items.extend(self.item(2));
                 }
-                SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }.into()
+                SnapshotCreate { items, ..Default::default() }.into()
             }
             34 | 35 => {
                 // Prefer a branch that is waiting for its session to seal.

@@ -60,6 +60,7 @@ impl ImageExport {
         let destination = self.destination(size)?;
         let temporary =
             SnapshotName::new(name, &format!("export-{}-{}", wall_ms() / 1000, std::process::id()));
+        // It is a manual snapshot within the quota, because only its user would delete it if this process is killed.
         let request = v1::CreateSnapshotsRequest {
             names: vec![temporary.clone()],
             request_id: request_id(),

@@ -16,7 +16,7 @@ use crate::reservation::Reservation;
 use crate::stream::{Begin, Item, SnapshotRef};
 use crate::stream_export::zero_runs;
 use crate::{Ranges, Result, hold, interrupt, staging};
-use api::v1::{self, SnapshotName};
+use api::v1::{self, SnapshotName, SnapshotPurpose};
 use client::backup_rows::holder_request_id;
 use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Error};
@@ -26,8 +26,6 @@ use proto::limits::SECTOR;
 use proto::text::count;
 use std::time::{Duration, Instant};
 
-/// The label that tells imported snapshots from those that may hold the writes of a local guest.
-const IMPORTED: &str = "blockd.imported";
 /// The number of writes in flight.
 pub const QUEUE_DEPTH: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -65,11 +63,6 @@ fn import_failed(error: &Failure) -> Failure {
         .cause(&error.message)
         .cause(&error.cause)
         .fix(&error.fix)
-}
-
-/// The mark without which metad refuses a snapshot of a held volume. As in a recall, it is removed afterwards.
-fn holder_mark() -> v1::Marks {
-    v1::Marks::for_purpose(v1::Purpose::Recall)
 }
 
 /// The state of the volume to which an incremental stream applies. Its names may differ from those in the stream.
@@ -127,10 +120,11 @@ impl Import<'_> {
     /// Returns the request that creates the snapshot, with the ID that it has in the stream.
     fn snapshot_request(&self, is_held: bool) -> v1::CreateSnapshotsRequest {
         let to = &self.stream.header.to;
+        // metad refuses a manual snapshot of a held volume.
+        let purpose = if is_held { SnapshotPurpose::Import } else { SnapshotPurpose::Manual };
         v1::CreateSnapshotsRequest {
             names: vec![SnapshotName::new(self.volume, &to.name)],
-            labels: [(IMPORTED.into(), "true".into())].into(),
-            marks: is_held.then(holder_mark),
+            purpose: purpose.into(),
             ids: vec![parse_snapshot_id(&to.id).expect("the ID was validated with the stream")],
             request_id: request_id(),
             ..Default::default()
@@ -209,7 +203,7 @@ impl Import<'_> {
         let to = &self.stream.header.to;
         let request = v1::LabelSnapshotRequest {
             name: Some(SnapshotName::new(self.volume, &to.name)),
-            unmark: Some(holder_mark()),
+            purpose: SnapshotPurpose::Manual.into(),
             request_id: holder_request_id(),
             ..Default::default()
         };
@@ -244,7 +238,7 @@ impl Import<'_> {
         let newest = on_branch.max_by_key(|snapshot| snapshot.generation).unwrap_or(found);
         let base = SnapshotName::of(found);
         let latest = SnapshotName::of(newest);
-        if newest.id != found.id && !newest.labels.contains_key(IMPORTED) {
+        if newest.id != found.id && !newest.marks().imported {
             return Err(self
                 .mismatch(format!(
                     "its newest snapshot {latest} is not the stream's base, and may hold local changes"
@@ -274,7 +268,7 @@ impl Import<'_> {
         let name = self.volume;
         let to = &self.stream.header.to;
         let quota = volume.snapshot_quota.filter(|_| !volume.quota_manual_only);
-        let charged = snapshots.iter().filter(|snapshot| !snapshot.is_system()).count();
+        let charged = snapshots.iter().filter(|snapshot| snapshot.purpose().uses_quota()).count();
         if self.encrypt && volume.key.is_empty() {
             Err(self
                 .mismatch("it is not encrypted")

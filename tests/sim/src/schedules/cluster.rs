@@ -189,9 +189,16 @@ impl Cluster {
         self.commit(commit).expect("the row is valid");
     }
 
+    /// Takes a manual snapshot, or with `marks` that of a backup.
     pub fn snapshot(&mut self, volume: &str, marks: Option<v1::Marks>) -> Answer<v1::Snapshot> {
         let name = v1::SnapshotName { volume: volume.into(), snapshot: format!("s{}", self.next_id()) };
-        let request = v1::CreateSnapshotsRequest { names: vec![name], marks, ..Default::default() };
+        let purpose = if marks.is_some() { v1::SnapshotPurpose::Backup } else { v1::SnapshotPurpose::Manual };
+        let request = v1::CreateSnapshotsRequest {
+            names: vec![name],
+            purpose: purpose.into(),
+            marks,
+            ..Default::default()
+        };
         Ok(self.call(rpc::CreateSnapshots, request)?.snapshots.remove(0))
     }
 

@@ -140,7 +140,7 @@ impl Truth {
         for (key, snapshot) in state.snapshots().iter().filter(|(_, s)| s.state() == SnapshotState::Sealed) {
             let manager = match snapshot.policy {
                 Some(_) => Manager::SnapshotPolicy,
-                None if snapshot.labels.is_empty() => Manager::Rule,
+                None if snapshot.purpose() == schema::v1::SnapshotPurpose::Manual => Manager::Rule,
                 None => Manager::BackupPolicy,
             };
             self.snapshots.insert(*key, manager);

@@ -24,7 +24,7 @@ impl World {
         } else {
             host.earlier = snapshots.iter().map(|row| row.id).collect();
         }
-        for row in snapshots.iter().filter(|row| row.labels.contains_key(schema::marks::QUIESCED)) {
+        for row in snapshots.iter().filter(|row| row.marks.as_ref().is_some_and(|marks| marks.quiesced)) {
             self.counts.checked(Property::Quiesced, 1);
             if !host.covered.contains(&row.id) {
                 let text = format!("{name}@{} was not taken within a freeze", row.name);

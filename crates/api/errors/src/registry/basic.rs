@@ -247,7 +247,9 @@ error_codes! {
     /// its own snapshot does not count as a clone.
     HAS_CLONES = 1408, STATE, "Snapshot or volume has clones"
 
-    /// A volume can have at most 10,000 snapshots. Delete some of them.
+    /// A volume can have at most 10,000 snapshots. Of these, 2,000 can belong to backups, and a rollback is refused
+    /// at 100 safety snapshots. `blockctl snapshot list VOLUME` shows their purposes. Delete some of them, which for
+    /// safety snapshots needs an administrator.
     TOO_MANY_SNAPSHOTS = 1409, FULL, "Too many snapshots"
 
     /// A group can contain at most 256 volumes, and each volume only once.
@@ -309,7 +311,7 @@ error_codes! {
     POLICY_EXCEEDS_QUOTA = 1601, STATE, "Policy exceeds the snapshot quota"
 
     /// The volume has reached its snapshot quota. Part of the quota is reserved for the snapshots that
-    /// its policies will retain, and the safety snapshot of a rollback counts too. Delete snapshots, or
+    /// its policies will retain. Safety snapshots count only while they are protected. Delete snapshots, or
     /// raise the quota with `blockctl volume quota VOLUME --snapshots N`.
     SNAPSHOT_QUOTA = 1602, FULL, "Snapshot quota exceeded"
 

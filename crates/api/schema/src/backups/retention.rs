@@ -1,5 +1,6 @@
 //! Decides which backups expire, and which of the snapshots that were taken for them. No clock is involved.
 
+use crate::snapshots::Keeper;
 use crate::v1;
 use schedule::Retention;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,15 +13,15 @@ pub fn expired_snapshots<'a>(
     keep_local: impl Fn(&str) -> Option<u32>,
 ) -> Vec<&'a v1::Snapshot> {
     let base = snapshots.iter().rfind(|snapshot| snapshot.marks().backups.contains_key(repository));
-    let mut newer: BTreeMap<String, u32> = BTreeMap::new();
+    let mut newer: BTreeMap<Option<String>, u32> = BTreeMap::new();
     let is_expired = |snapshot: &&v1::Snapshot| {
         let marks = snapshot.marks();
-        let Some(policy) = marks.policy.filter(|_| marks.repository.as_deref() == Some(repository)) else {
+        if snapshot.purpose().keeper() != Keeper::System || marks.repository.as_deref() != Some(repository) {
             return false;
-        };
+        }
         // The snapshots of a policy that was deleted are left to the administrator.
-        let retained = if policy.is_empty() { 0 } else { keep_local(&policy).unwrap_or(u32::MAX) };
-        let count = newer.entry(policy).or_default();
+        let retained = marks.policy.as_deref().map_or(0, |policy| keep_local(policy).unwrap_or(u32::MAX));
+        let count = newer.entry(marks.policy).or_default();
         *count += 1;
         let is_base_elsewhere = marks.backups.keys().any(|other| other != repository);
         *count > retained && base != Some(*snapshot) && !is_base_elsewhere
@@ -119,7 +120,12 @@ mod tests {
                     backups: backed_up_to.split_whitespace().map(|name| (name.into(), "id".into())).collect(),
                     ..Default::default()
                 });
-                v1::Snapshot { generation, marks, ..Default::default() }
+                v1::Snapshot {
+                    generation,
+                    marks,
+                    purpose: v1::SnapshotPurpose::Backup.into(),
+                    ..Default::default()
+                }
             };
         let history = [
             (None, "r", "r"),
@@ -127,13 +133,14 @@ mod tests {
             (Some("p"), "other", "other"),
             (Some("p"), "r", "r other"),
             (Some("p"), "r", "r"),
-            (Some(""), "r", "r"),
+            (None, "r", "r"),
             // This is the base, and the later backups have failed.
             (Some("p"), "r", "r"),
             (Some("p"), "r", ""),
             (Some("p"), "r", ""),
         ];
-        let snapshots: Vec<_> = (0..).zip(history).map(snapshot).collect();
+        let mut snapshots: Vec<_> = (0..).zip(history).map(snapshot).collect();
+        snapshots[0].set_purpose(v1::SnapshotPurpose::Safety);
         let expired = expired_snapshots(&snapshots, "r", |policy| (policy == "p").then_some(1));
         assert_eq!(Vec::from_iter(expired.iter().map(|snapshot| snapshot.generation)), [7, 5, 4]);
     }

@@ -416,6 +416,12 @@ errors::refusals! {
             cause: "drives track a limited number of snapshots per volume",
             fix: format!("delete some snapshots; see blockctl snapshot list {name}"),
         }
+        /// The volume has reached the limit on safety snapshots. `oldest` is the name of one, without the volume.
+        TooManySafetySnapshots { name: String, max: u64, oldest: String } => TOO_MANY_SNAPSHOTS {
+            message: format!("Volume {name} has reached the limit of {max} safety snapshots"),
+            cause: "each rollback and rewind keeps the previous contents in a snapshot that never expires",
+            fix: format!("an administrator must delete one, such as the oldest: blockctl snapshot delete {name}@{oldest}"),
+        }
         /// The snapshot group is empty, too large, or lists a volume twice.
         BadGroup { max: u64 } => INVALID_GROUP {
             message: format!("A snapshot group needs 1 to {max} distinct volumes"),

@@ -33,8 +33,6 @@ pub const CHANGE_PROJECT: Privilege = only(Callers::CLUSTER_ADMINS, "move a volu
 /// A provisioner may, because it can read the volumes that it may clone.
 pub const COPY_OUT: Privilege =
     only(Callers::CLUSTER_ADMINS.and(Callers::PROVISIONERS), "copy a volume into or out of a project");
-/// Changing a mark on which the backup daemons rely, such as the one that names a snapshot's backup.
-pub const CHANGE_MARKS: Privilege = only(Callers::CLUSTER_ADMINS, "change the marks of the backup daemons");
 /// Cancelling a job that only an administrator or a schedule can start, such as a drain.
 pub const CANCEL_CLUSTER_JOB: Privilege = only(Callers::CLUSTER_ADMINS, "cancel a job that it cannot start");
 /// Reading a daemon's recent log.

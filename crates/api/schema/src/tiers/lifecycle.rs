@@ -47,10 +47,18 @@ impl LifecycleRule {
     pub fn validate(&self) -> Result<(), &'static str> {
         let action = self.effect().ok_or("its action or its tier is unknown")?;
         let is_pool_move = matches!(action, Action::Move(Tier::Hot | Tier::Warm));
+        // In 0.2.0, a selector could spare snapshots by their marks. The same rule would now delete them.
+        let names_mark = |text: &String| {
+            text.split(',').any(|part| part.trim_start_matches([' ', '!']).starts_with("blockd."))
+        };
         if self.conditions().is_empty() {
             Err("a rule needs at least one condition")
         } else if self.selector.as_ref().is_some_and(|text| text.parse::<Selector>().is_err()) {
             Err("a selector consists of KEY=VALUE, KEY!=VALUE, KEY or !KEY, with commas between them")
+        } else if self.snapshots && self.selector.as_ref().is_some_and(names_mark) {
+            Err(
+                "blockd gives snapshots no labels that begin with `blockd.`, so select them by your own labels",
+            )
         } else if !is_pool_move && self.min_age_ms.is_none_or(|age| age == 0) {
             Err("a rule that archives or deletes needs an age")
         } else if self.snapshots && is_pool_move {

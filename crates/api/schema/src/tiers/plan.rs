@@ -5,6 +5,7 @@ use crate::backups::matches_pattern;
 use crate::backups::state::{BackupState, Stored};
 use crate::rows::{AgeReset, ColdVolume, Rule, TierConfig, Timeline};
 use crate::selector::Selector;
+use crate::snapshots::Keeper;
 use crate::v1;
 use proto::text::format_size;
 use std::collections::BTreeMap;
@@ -247,22 +248,15 @@ fn snapshot_step(
     now_ms: u64,
 ) -> Option<Step> {
     let name = snapshot.name.as_ref()?.snapshot.clone();
-    // A selector sees the marks under their stored keys, so a rule can spare snapshots by them.
-    let labels = crate::marks::encode(snapshot.labels.clone(), snapshot.marks.as_ref());
+    let labels = snapshot.labels.clone();
     let object = v1::VolumeSummary { name: format!("{}@{name}", volume.name), labels, ..Default::default() };
-    // Snapshot policies and backup policies have their own retention.
-    if !snapshot.sealed || !snapshot.policy.is_empty() || snapshot.marks().policy.is_some() {
+    // Policies have their own retention, and a safety snapshot may be the only copy of its data.
+    if !snapshot.sealed || snapshot.purpose().keeper() != Keeper::User {
         return None;
     }
     let age_ms = timeline.age_ms(snapshot.created_ms, now_ms);
-    // A safety snapshot may be the only copy of its data, so a rule must ask for it by the first word of its name.
-    let is_safety = crate::marks::is_safety_snapshot(&name, &object.labels);
-    let word = format!("@{}", name.split('-').next().unwrap_or_default());
-    let is_meant =
-        |rule: &Rule| !is_safety || rule.spec.pattern.as_ref().is_some_and(|text| text.contains(&word));
-    let (rule, action) = winner(rules, |rule| {
-        rule.spec.snapshots && is_meant(rule) && meets(&rule.spec, &object, age_ms, snapshot.size)
-    })?;
+    let (rule, action) =
+        winner(rules, |rule| rule.spec.snapshots && meets(&rule.spec, &object, age_ms, snapshot.size))?;
     let obstacle = match snapshot.clones.is_empty() {
         _ if snapshot.protect_until_ms > now_ms => Some("it is protected".into()),
         false => Some("it has clones".into()),
@@ -284,6 +278,7 @@ fn snapshot_step(
 mod tests {
     use super::*;
     use crate::backups::state::SharedRow;
+    use crate::v1::SnapshotPurpose;
 
     fn rule(name: &str, days: u64, action: Action) -> Stored<Rule> {
         let spec = v1::LifecycleRule {
@@ -337,21 +332,34 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_selects_a_safety_snapshot_only_by_its_name() {
-        let snapshot = |name: &str, marks| v1::Snapshot {
+    fn a_rule_selects_no_safety_snapshot_whatever_its_name() {
+        let snapshot = |name: &str, purpose: SnapshotPurpose| v1::Snapshot {
             name: Some(v1::SnapshotName { volume: "x".into(), snapshot: name.into() }),
             sealed: true,
-            marks,
+            purpose: purpose.into(),
             ..Default::default()
         };
-        let safety = Some(v1::Marks::for_purpose(v1::Purpose::Safety));
-        let all = [snapshot("a", None), snapshot("before-rollback-1", None), snapshot("diverged-1", safety)];
+        let all = [
+            snapshot("before-rollback-1", SnapshotPurpose::Manual),
+            snapshot("a", SnapshotPurpose::Safety),
+            snapshot("b", SnapshotPurpose::Backup),
+        ];
         let inventory = inventory(&[("x", "fast")]);
         let mut rules = [rule("old", 1, Action::Delete)];
         rules[0].value.spec.snapshots = true;
-        assert_eq!(outcome(&inventory, &rules, &all, 2), ["x@a: delete"]);
-        rules[0].value.spec.pattern = Some("*@diverged-*".into());
-        assert_eq!(outcome(&inventory, &rules, &all, 2), ["x@diverged-1: delete"]);
+        assert_eq!(outcome(&inventory, &rules, &all, 2), ["x@before-rollback-1: delete"]);
+        rules[0].value.spec.pattern = Some("*@a".into());
+        assert!(outcome(&inventory, &rules, &all, 2).is_empty());
+    }
+
+    #[test]
+    fn a_rule_cannot_rely_on_a_mark_as_if_it_were_a_label() {
+        let mut spec = rule("old", 1, Action::Delete).value.spec;
+        spec.snapshots = true;
+        for (selector, is_valid) in [("app=blockd.io", true), ("app=db, !blockd.imported", false)] {
+            spec.selector = Some(selector.into());
+            assert_eq!(spec.validate().is_ok(), is_valid, "{selector}");
+        }
     }
 
     #[test]
@@ -390,15 +398,18 @@ mod tests {
     fn protection_stops_rules_and_policies_keep_their_snapshots() {
         let mut rules = [rule("snapshots", 1, Action::Delete), rule("volumes", 1, Action::Move(Tier::Warm))];
         rules[0].value.spec.snapshots = true;
-        let snapshot = |name: &str, protect_until_ms, policy: &str| v1::Snapshot {
+        let snapshot = |name: &str, protect_until_ms, purpose: SnapshotPurpose| v1::Snapshot {
             name: Some(v1::SnapshotName { volume: "x".into(), snapshot: name.into() }),
             sealed: true,
             protect_until_ms,
-            policy: policy.into(),
+            purpose: purpose.into(),
             ..Default::default()
         };
-        let snapshots =
-            [snapshot("old", 0, ""), snapshot("kept", u64::MAX, ""), snapshot("auto", 0, "nightly")];
+        let snapshots = [
+            snapshot("old", 0, SnapshotPurpose::Manual),
+            snapshot("kept", u64::MAX, SnapshotPurpose::Manual),
+            snapshot("auto", 0, SnapshotPurpose::Scheduled),
+        ];
         let expected = ["x@old: delete", "x@kept: it is protected", "x: it has a protected snapshot"];
         assert_eq!(outcome(&inventory(&[("x", "fast")]), &rules, &snapshots, 2), expected);
     }

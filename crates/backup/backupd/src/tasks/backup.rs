@@ -5,7 +5,7 @@ use crate::repositories::{self, Repo};
 use crate::service::millis;
 use crate::transfer::{self, BackupOptions};
 use crate::{Daemon, Job, Outcome, Result, hooks, volumes};
-use api::v1::{self, EventKind, Marks};
+use api::v1::{self, EventKind, Marks, SnapshotPurpose};
 use client::backup_rows;
 use errors::{ErrorCode, Failure};
 use proto::text::format_size;
@@ -100,9 +100,9 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
             Ok(snapshot) => snapshots.push(snapshot),
             Err(error) if error.is_not_found() && may_create && snapshots.is_empty() => {
                 job.step("taking the snapshot");
-                let policy = Some(work.policy.clone().unwrap_or_default());
+                let policy = work.policy.clone();
                 let marks = Marks { policy, repository: Some(work.repository.clone()), ..Marks::default() };
-                let create = volumes::create_snapshots(daemon, names, &name, marks);
+                let create = volumes::create_snapshots(daemon, names, &name, SnapshotPurpose::Backup, marks);
                 return match &work.hooks {
                     Some(hooks) => hooks::while_frozen(&daemon.options, hooks, (&tag, names), create).await,
                     // With hooks, the attempts stay limited, because each one freezes the application.

@@ -68,16 +68,16 @@ pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest
 async fn marker(job: &Job, volume: &str) -> Result<Option<v1::Snapshot>> {
     match volumes::sealed_snapshot(&job.daemon, volume, MARKER).await {
         Err(error) if error.is_not_found() => Ok(None),
-        found => found.map(Some),
+        found => Ok(Some(found?).filter(|snapshot| snapshot.purpose() == v1::SnapshotPurpose::Incomplete)),
     }
 }
 
 async fn mark_incomplete(job: &Job, volume: &str) -> Result<()> {
     if marker(job, volume).await?.is_none() {
-        // With the mark of a policy, deleting the volume needs no `--with-snapshots`.
-        let marks =
-            v1::Marks { policy: Some(String::new()), ..v1::Marks::for_purpose(v1::Purpose::Incomplete) };
-        match volumes::create_snapshots(&job.daemon, &[volume.into()], MARKER, marks).await {
+        let purpose = v1::SnapshotPurpose::Incomplete;
+        match volumes::create_snapshots(&job.daemon, &[volume.into()], MARKER, purpose, v1::Marks::default())
+            .await
+        {
             // The volume may have reached its limit of snapshots, which must not prevent the restore.
             Err(error) if !error.is_temporary() => return Ok(()),
             created => drop(created?),

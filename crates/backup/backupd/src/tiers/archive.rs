@@ -9,7 +9,7 @@ use crate::transfer::{self, BackupOptions, with_progress};
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
 use api::dry_run;
-use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
+use api::v1::{self, EventKind, HoldKind, Marks, SnapshotPurpose};
 use client::backup_rows::{self, Commit};
 use client::control::{ControlError, Rpc, request_id};
 use errors::ErrorCode;
@@ -179,10 +179,10 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
 
 /// Returns whether this snapshot only served to back up the contents of a volume that was going cold.
 fn is_temporary(snapshot: &v1::Snapshot) -> bool {
-    snapshot.marks().purpose() == Purpose::Cold
+    snapshot.purpose() == SnapshotPurpose::Cold
 }
 
-/// Backs a snapshot up from all its data, so that the backup depends on no label and on no map of changes.
+/// Backs a snapshot up from all its data, so that the backup depends on no mark and on no map of changes.
 async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Result<String> {
     let made = job.checkpoint().full_backup;
     let full = made.is_none() || made.as_ref() != snapshot.marks().backups.get(&repo.name);
@@ -231,9 +231,14 @@ async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> R
 async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, row: ColdVolume) -> Result<ColdCopy> {
     let daemon = &*job.daemon;
     let name = &volume.name;
-    let head =
-        held::ensure_snapshot(job, volume, &format!("cold-{}", job.tag()), Marks::for_purpose(Purpose::Cold))
-            .await?;
+    let head = held::ensure_snapshot(
+        job,
+        volume,
+        &format!("cold-{}", job.tag()),
+        SnapshotPurpose::Cold,
+        Marks::default(),
+    )
+    .await?;
     let mut backups = Vec::new();
     let mut snapshots = Vec::new();
     let mut listed = Vec::new();
@@ -244,12 +249,13 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, row: ColdVolume)
         // A retention may have deleted an existing backup just now.
         cold_copy::pin(repo, &row, &backup).await.map_err(Error::temporary)?;
         snapshots.push(ColdSnapshot::new(&snapshot, backup.clone()));
-        if snapshot.policy.is_empty() && snapshot.marks().policy.is_none() {
+        if snapshot.purpose().is_permanent() {
             listed.push(ListedSnapshot {
                 name: volumes::names(&snapshot).1.into(),
                 id: snapshot.id.clone(),
                 size: snapshot.size,
                 created_ms: snapshot.created_ms,
+                purpose: snapshot.purpose,
             });
         }
         backups.push((snapshot, backup));

@@ -4,7 +4,7 @@ use crate::connection::Connection;
 use crate::repositories::Repo;
 use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result, transfer};
-use api::v1::{self, Marks, Purpose};
+use api::v1::{self, Marks, SnapshotPurpose};
 use client::backup_rows::Commit;
 use client::control::Rpc;
 use errors::{ErrorCode, exit};
@@ -180,11 +180,12 @@ pub fn is_unusable_backup(error: &Error) -> bool {
     matches!(error.failure().code, ErrorCode::BACKUP_NOT_FOUND | ErrorCode::BACKUP_DAMAGED)
 }
 
-/// Returns the volume's snapshot `name`, and first creates it with `labels` if it does not exist.
+/// Returns the volume's snapshot `name`, and first creates it if it does not exist.
 pub async fn ensure_snapshot(
     job: &Job,
     volume: &HeldVolume,
     name: &str,
+    purpose: SnapshotPurpose,
     marks: Marks,
 ) -> Result<v1::Snapshot> {
     let daemon = &*job.daemon;
@@ -192,7 +193,8 @@ pub async fn ensure_snapshot(
     match volumes::sealed_snapshot(daemon, &volume.name, name).await {
         Err(error) if error.is_not_found() => {
             let created =
-                volumes::create_snapshots(daemon, std::slice::from_ref(&volume.name), name, marks).await?;
+                volumes::create_snapshots(daemon, std::slice::from_ref(&volume.name), name, purpose, marks)
+                    .await?;
             Ok(created.into_iter().next().unwrap_or_default())
         }
         result => result,
@@ -202,7 +204,7 @@ pub async fn ensure_snapshot(
 /// Keeps the volume's contents in a snapshot that no daemon deletes, before they are overwritten.
 pub async fn preserve(job: &Job, volume: &HeldVolume, prefix: &str) -> Result<()> {
     let name = format!("{prefix}-{}", job.tag());
-    ensure_snapshot(job, volume, &name, Marks::for_purpose(Purpose::Safety)).await?;
+    ensure_snapshot(job, volume, &name, SnapshotPurpose::Safety, Marks::default()).await?;
     let mut all = preserved(job);
     let full_name = format!("{}@{name}", volume.name);
     if !all.contains(&full_name) {

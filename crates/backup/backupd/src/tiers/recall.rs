@@ -8,7 +8,7 @@ use crate::repositories::{self, Repo};
 use crate::transfer::UNKNOWN_CONTENTS;
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
-use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
+use api::v1::{self, EventKind, HoldKind, Marks};
 use client::backup_rows::Commit;
 use client::control::{Rpc, request_id};
 use errors::ErrorCode;
@@ -154,12 +154,10 @@ async fn restore_snapshot(
     skip_damaged: bool,
     progress: &mut RecallProgress,
 ) -> Result<()> {
-    if let Some(existing) =
-        volumes::snapshots(&job.daemon, &volume.name).await?.iter().find(|other| other.id == snapshot.id)
-    {
+    if volumes::snapshots(&job.daemon, &volume.name).await?.iter().any(|other| other.id == snapshot.id) {
         // An earlier attempt may have written it without noting that.
         progress.start = UNKNOWN_CONTENTS;
-        return finish_snapshot(job, existing).await;
+        return Ok(());
     }
     let write = async {
         held::write(job, repo, &repo.manifest(&snapshot.backup).await?, volume, &progress.start).await
@@ -192,29 +190,19 @@ async fn restore_snapshot(
     }
 }
 
-/// Removes the mark that has allowed a snapshot of the held volume.
-async fn finish_snapshot(job: &Job, snapshot: &v1::Snapshot) -> Result<()> {
-    if snapshot.marks().purpose() != Purpose::Recall {
-        return Ok(());
-    }
-    volumes::change_marks(&job.daemon, snapshot, None, Some(Marks::for_purpose(Purpose::Recall))).await
-}
-
 async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &ColdSnapshot) -> Result<()> {
     let daemon = &*job.daemon;
-
+    // With the mark `recalled`, neither the hold nor a quota refuses the snapshot.
     let mut marks = Marks { recalled: true, ..cold.marks() };
     marks.backups.insert(repo.name.clone(), cold.backup.clone());
-    if marks.purpose() == Purpose::Unspecified {
-        marks.set_purpose(Purpose::Recall);
-    }
     let request = v1::CreateSnapshotsRequest {
         names: vec![v1::SnapshotName { volume: volume.name.clone(), snapshot: cold.name.clone() }],
         labels: cold.labels(),
+        purpose: cold.purpose().into(),
         marks: Some(marks),
         ids: vec![cold.id.clone()],
         request_id: request_id(),
-        protect_until_ms: 0,
+        ..Default::default()
     };
     job.commit(Commit::new()).await?;
 
@@ -228,5 +216,5 @@ async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &Col
         ErrorCode::SNAPSHOT_NOT_READY,
     ];
     let classify = |error: Error| error.temporary_if(|failure| passing.contains(&failure.code));
-    finish_snapshot(job, &created.map_err(classify)?.snapshots.pop().unwrap_or_default()).await
+    created.map(drop).map_err(classify)
 }

@@ -15,7 +15,7 @@ use crate::repositories::{self, Repo};
 use crate::transfer::UNKNOWN_CONTENTS;
 use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result, history, transfer};
-use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
+use api::v1::{self, EventKind, HoldKind, Marks, SnapshotPurpose};
 use client::backup_rows::{self, Commit};
 use errors::{ErrorCode, Failure, exit};
 use proto::text::{format_date, format_size};
@@ -114,7 +114,7 @@ fn hold_reason(name: &str) -> String {
 }
 
 fn is_update_snapshot(snapshot: &v1::Snapshot) -> bool {
-    snapshot.marks().purpose() == Purpose::Standby
+    snapshot.purpose() == SnapshotPurpose::Standby
 }
 
 /// Returns the [`Update::position`] of a volume.
@@ -301,14 +301,10 @@ async fn write(
     store(job, name, |standby| standby.update = Some(update)).await?;
     let downloaded_bytes = held::write(job, repo, target, volume, &from).await?;
     // After a promotion, the backups continue from this snapshot and delete it when they have a newer base.
-    let marks = Marks {
-        purpose: Purpose::Standby.into(),
-        policy: Some(String::new()),
-        repository: Some(repo.name.clone()),
-        ..Marks::equal_to(&repo.name, &target.id)
-    };
+    let marks = Marks { repository: Some(repo.name.clone()), ..Marks::equal_to(&repo.name, &target.id) };
     let snapshot_name = format!("standby-{}-{}", job.tag(), &target.id[target.id.len().saturating_sub(6)..]);
-    let snapshot = held::ensure_snapshot(job, volume, &snapshot_name, marks).await?;
+    let snapshot =
+        held::ensure_snapshot(job, volume, &snapshot_name, SnapshotPurpose::Standby, marks).await?;
     // Policies select volumes by their labels, which may have changed in the other cluster.
     let labels = transfer::spec_of(target).labels;
     let config = v1::VolumeConfig { labels, ..Default::default() };

@@ -11,12 +11,13 @@ use crate::commands::key::export_reminder;
 use crate::commands::snapshot::{SEAL_TIMEOUT, time_suffix};
 use crate::prelude::*;
 use crate::values::SnapshotName;
-use schema::marks::BEFORE_ROLLBACK;
 use serde::Serialize;
 use std::io::IsTerminal;
 
 /// The number of recovery points in the text output.
 const POINTS_SHOWN: usize = 20;
+/// The prefix of the snapshot that precedes a rollback.
+const BEFORE_ROLLBACK: &str = "before-rollback-";
 /// The prefix of the snapshot that precedes a recovery from a backup.
 const BEFORE_RECOVERY: &str = "before-recovery-";
 /// Joins the name of a volume that a backup has replaced and the time of that recovery.

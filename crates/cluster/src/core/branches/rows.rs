@@ -155,7 +155,7 @@ impl Branch {
 impl Snapshot {
     /// Returns whether administrators do not see the snapshot.
     pub fn is_hidden(&self) -> bool {
-        matches!(self.purpose(), SnapshotPurpose::ForkPoint | SnapshotPurpose::Rewind)
+        self.purpose().is_hidden()
     }
 
     /// Returns whether the snapshot exists only until a clone is created from it.

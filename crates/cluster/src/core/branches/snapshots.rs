@@ -10,6 +10,7 @@ use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::work::{Unit, ViewMap};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1::{Marks, SnapshotPurpose};
 use std::collections::BTreeMap;
 
 type SnapshotKey = (BranchId, Generation);
@@ -177,9 +178,19 @@ impl MetaState {
         row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
     }
 
-    /// Replaces the labels of an existing snapshot.
-    pub(crate) fn label_snapshot(&mut self, key: SnapshotKey, labels: BTreeMap<String, String>) {
-        self.snapshots.get_mut(&key).expect("the caller looked it up").labels = labels;
+    /// Replaces the labels, the marks and the purpose of a visible snapshot. It must stay visible.
+    pub(crate) fn label_snapshot(
+        &mut self,
+        key: SnapshotKey,
+        labels: BTreeMap<String, String>,
+        marks: Marks,
+        purpose: SnapshotPurpose,
+    ) {
+        let row = self.snapshots.get_mut(&key).expect("the caller looked it up");
+        assert!(!row.is_hidden() && !purpose.is_hidden(), "the indexes keep hidden snapshots apart");
+        row.labels = labels;
+        row.marks = marks.non_empty();
+        row.set_purpose(purpose);
     }
 
     /// Removes all snapshots of a branch that is being erased, and any seal in progress. The branch's sweep removes

@@ -4,7 +4,6 @@ use crate::core::calls::ids::{Caller, Token};
 use crate::core::calls::scope::Scope;
 use crate::core::commands::op::Op;
 use crate::state::MetaState;
-use errors::Failure;
 use proto::compat::Build;
 use proto::keys::WrappedKey;
 use proto::{JobId, RequestId, Time, VolumeId};
@@ -12,10 +11,10 @@ use schema::access::AccessRefusal;
 use schema::calls::Method;
 use schema::refusal::AdminRefusal;
 use schema::request::Request;
-use schema::roles::privileges::{CHANGE_MARKS, ERASE, FORCE, Privilege};
+use schema::roles::privileges::{ERASE, FORCE, Privilege};
 use schema::roles::{Principal, Role};
-use schema::{Any, marks, v1};
-use std::collections::{BTreeMap, BTreeSet};
+use schema::{Any, v1};
+use std::collections::BTreeMap;
 use std::fmt;
 
 pub(crate) type Result<T, E = AdminRefusal> = std::result::Result<T, E>;
@@ -165,31 +164,6 @@ impl Call {
     /// is one, so that a retry finds the same snapshot.
     pub fn implicit_snapshot_id(&self) -> u128 {
         self.request.id().unwrap_or(self.stable_id).0
-    }
-
-    /// Combines the labels and the marks of a request into their stored form, if the caller may set them.
-    pub fn stored_labels(
-        &self,
-        labels: BTreeMap<String, String>,
-        given: Option<&v1::Marks>,
-    ) -> Result<BTreeMap<String, String>> {
-        if let Some(key) = labels.keys().find(|key| marks::is_mark(key)) {
-            let failure = AdminRefusal::BadLabel { key: format!("{key:.80}") }.failure();
-            return Err(
-                Failure { cause: "the key is reserved for the backup daemons".into(), ..failure }.into()
-            );
-        }
-        let stored = marks::encode(labels, given);
-        if stored.keys().any(|key| marks::is_mark(key)) {
-            self.require(CHANGE_MARKS)?;
-        }
-        Ok(stored)
-    }
-
-    /// Like [`Call::stored_labels`], for the labels and the marks to remove.
-    pub fn stored_keys(&self, keys: &[String], given: Option<&v1::Marks>) -> Result<BTreeSet<String>> {
-        let labels = keys.iter().map(|key| (key.clone(), String::new())).collect();
-        Ok(self.stored_labels(labels, given)?.into_keys().collect())
     }
 }
 

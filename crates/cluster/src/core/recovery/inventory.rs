@@ -320,6 +320,7 @@ impl MetaState {
                 policy: None,
                 sealed_in: Epoch::default(),
                 rewind: None,
+                marks: None,
             };
             self.index.add_snapshot(key, &snapshot);
             self.snapshots.insert(key, snapshot);

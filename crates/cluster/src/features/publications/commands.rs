@@ -340,10 +340,7 @@ fn trash_retired(state: &mut MetaState, at: u64, volume: VolumeId) -> Result<(),
 
 fn has_manual_snapshots(state: &MetaState, volume: VolumeId) -> bool {
     let has_cold = state.backups().cold_snapshots(volume).is_none_or(|cold| !cold.is_empty());
-    has_cold
-        || state.snapshots_of(volume).any(|(_, snapshot)| {
-            snapshot.policy.is_none() && !snapshot.labels.contains_key(schema::marks::POLICY)
-        })
+    has_cold || state.snapshots_of(volume).any(|(_, snapshot)| snapshot.purpose().is_permanent())
 }
 
 /// Moves a retired volume to the trash if it has lost its last snapshot.

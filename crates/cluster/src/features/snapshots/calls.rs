@@ -15,11 +15,20 @@ use crate::stored::{
     SnapshotState, SnapshotsStarted,
 };
 use proto::SnapshotId;
-use proto::protobuf::Sorted;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::request::parse_id;
-use schema::roles::privileges::{ERASE, FORCE, PROTECT};
-use schema::{marks, rpc, v1};
+use schema::roles::Callers;
+use schema::roles::privileges::{ERASE, FORCE, PROTECT, Privilege};
+use schema::snapshots::{Creator, Keeper};
+use schema::v1::{Marks, SnapshotPurpose};
+use schema::{rpc, v1};
+
+/// Changing a mark on which the backup daemons rely, such as the one that names a snapshot's backup.
+const CHANGE_MARKS: Privilege =
+    Privilege { callers: Callers::CLUSTER_ADMINS, action: "change the marks of the backup daemons" };
+/// Choosing a purpose that is exempt from the quotas, or changing a purpose.
+const CHOOSE_PURPOSE: Privilege =
+    Privilege { callers: Callers::CLUSTER_ADMINS, action: "give a snapshot this purpose" };
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CreateSnapshots, create, when_sealed).issues_numbers();
@@ -48,7 +57,13 @@ fn create(
     if request.protect_until_ms > 0 {
         call.require(PROTECT)?;
     }
-    let labels = call.stored_labels(request.labels, request.marks.as_ref())?;
+    let purpose = given_purpose(request.purpose)?.unwrap_or(SnapshotPurpose::Manual);
+    if purpose.creator() == Creator::Administrator {
+        call.require(CHOOSE_PURPOSE)?;
+    }
+    let mut marks = authorized_marks(call, request.marks)?.unwrap_or_default();
+    // A recall gives the IDs too, but restores the marks that the snapshot had.
+    marks.imported |= !request.ids.is_empty() && !marks.recalled;
     let mut items = Vec::new();
     for (index, name) in request.names.into_iter().enumerate() {
         let id = match request.ids.get(index) {
@@ -63,8 +78,30 @@ fn create(
             id: SnapshotId(id),
         });
     }
-    let op = SnapshotCreate { items: items.clone(), labels, protect_until_ms: request.protect_until_ms };
+    let op = SnapshotCreate {
+        items: items.clone(),
+        labels: request.labels,
+        protect_until_ms: request.protect_until_ms,
+        purpose: purpose.into(),
+        marks: marks.non_empty(),
+    };
     cx.core.propose_seal(cx.state, call, &items, op.into())
+}
+
+/// Reads the purpose in a request, and refuses an unknown one.
+fn given_purpose(number: i32) -> Result<Option<SnapshotPurpose>> {
+    let purpose =
+        SnapshotPurpose::try_from(number).map_err(|_| invalid("the snapshot's purpose is unknown"))?;
+    Ok((purpose != SnapshotPurpose::Unspecified).then_some(purpose))
+}
+
+/// Returns the marks in a request, unless the caller may not change marks.
+fn authorized_marks(call: &Call, marks: Option<Marks>) -> Result<Option<Marks>> {
+    let marks = marks.and_then(Marks::non_empty);
+    if marks.is_some() {
+        call.require(CHANGE_MARKS)?;
+    }
+    Ok(marks)
 }
 
 /// Responds once all new snapshots are sealed, or any is gone.
@@ -120,7 +157,7 @@ pub(crate) fn require_erase_if_safety(
     snapshot: &str,
 ) -> Result<()> {
     let found = state.volume_named(volume).and_then(|(id, _)| state.snapshot_named(id, snapshot));
-    if found.is_some_and(|(_, row)| marks::is_safety_snapshot(&row.name, &row.labels)) {
+    if found.is_some_and(|(_, row)| row.purpose().keeper() == Keeper::Administrator) {
         call.require(ERASE)?;
     }
     Ok(())
@@ -133,7 +170,7 @@ fn rename(
     request: v1::RenameSnapshotRequest,
 ) -> Result<Reply<v1::Done>> {
     let name = required_name(request.name)?;
-    // Under another name, a safety snapshot would be an ordinary one.
+    // Daemons and administrators delete by name, so a safety snapshot could be slipped into one of their deletions.
     require_erase_if_safety(cx.state, call, &name.volume, &name.snapshot)?;
     let ((branch, generation), from) = find_snapshot(cx.state, &name)?;
     Ok(Reply::propose(SnapshotRename { branch, generation, from, to: request.to }))
@@ -177,10 +214,16 @@ fn label(
     call: &Call,
     request: v1::LabelSnapshotRequest,
 ) -> Result<Reply<v1::Done>> {
-    let set = call.stored_labels(request.set, request.marks.as_ref())?;
-    let remove = call.stored_keys(&request.remove, request.unmark.as_ref())?;
+    let marks = authorized_marks(call, request.marks)?;
+    let unmark = authorized_marks(call, request.unmark)?;
+    let purpose = given_purpose(request.purpose)?.map(i32::from);
+    if purpose.is_some() {
+        call.require(CHOOSE_PURPOSE)?;
+    }
+    let set = request.set;
+    let remove = request.remove.into_iter().collect();
     let ((branch, generation), name) = find_snapshot(cx.state, &required_name(request.name)?)?;
-    Ok(Reply::propose(SnapshotLabel { branch, generation, name, set, remove: Sorted(remove) }))
+    Ok(Reply::propose(SnapshotLabel { branch, generation, name, set, remove, marks, unmark, purpose }))
 }
 
 fn await_freeze(

@@ -1,10 +1,11 @@
-//! Operations on existing snapshots: rename, protection, labels and deletion. `core/branches/seal/commands.rs`
-//! creates snapshots.
+//! Operations on existing snapshots: rename, protection, labels, marks and deletion.
+//! `core/branches/seal/commands.rs` creates snapshots.
 //!
 //! Deleting a snapshot removes its row and queues new retention lists (`core/branches/retention.rs`). The drives free
 //! the space later; the command never waits for them.
 
 use crate::core::branches::snapshots::check_protection;
+use crate::core::calls::call::invalid;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_labels, check_name};
@@ -15,6 +16,8 @@ use crate::stored::{SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRena
 use proto::{BranchId, Generation, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::snapshots::Keeper;
+use schema::v1::SnapshotPurpose;
 
 type SnapshotKey = (BranchId, Generation);
 
@@ -119,11 +122,31 @@ impl Apply for SnapshotLabel {
 
     fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
         let key = (self.branch, self.generation);
-        let mut labels = state.sealed_snapshot(key, &self.name)?.labels.clone();
+        let row = state.sealed_snapshot(key, &self.name)?;
+        let mut labels = row.labels.clone();
         labels.retain(|k, _| !self.remove.contains(k));
         labels.extend(self.set.clone());
         check_labels(&labels)?;
-        state.label_snapshot(key, labels);
+
+        let mut marks = row.marks.clone().unwrap_or_default();
+        if let Some(removed) = &self.unmark {
+            marks.remove(removed);
+        }
+        if let Some(added) = &self.marks {
+            marks.set(added);
+        }
+
+        let old = row.purpose();
+        let new = if self.purpose.is_some() { self.purpose() } else { old };
+        // Any other change could evade a limit, or let a retention delete a snapshot that it has not taken.
+        let ends_import = old == SnapshotPurpose::Import && new == SnapshotPurpose::Manual;
+        if new != old && !ends_import {
+            return Err(invalid(format!(
+                "the purpose of snapshot {} cannot change from {old} to {new}",
+                self.name
+            )));
+        }
+        state.label_snapshot(key, labels, marks, new);
         Ok(AdminResponse::Done)
     }
 
@@ -154,7 +177,7 @@ pub(crate) fn check_snapshots_allow_delete(
     if !clones.is_empty() {
         return Err(AdminRefusal::HasClones { name: name(), clones });
     }
-    let wanted = || state.snapshots_of(volume).filter(|(_, s)| !s.labels.contains_key(schema::marks::POLICY));
+    let wanted = || state.snapshots_of(volume).filter(|(_, s)| s.purpose().keeper() != Keeper::System);
     let count = wanted().count() as u64;
     if count > 0 && !with_snapshots {
         let snapshots = wanted().take(NAMES_SHOWN_MAX).map(|(_, s)| s.name.clone()).collect();

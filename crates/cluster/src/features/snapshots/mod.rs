@@ -10,7 +10,7 @@ mod tests;
 pub(crate) use calls::require_erase_if_safety;
 pub(crate) use commands::{apply_snapshot_delete, check_snapshots_allow_delete};
 pub(crate) use policy::commands::{apply_policy_attach, forget_policies, max_snapshots, quota_demand};
-pub use policy::commands::{check_quota, find_policy, policies, policies_of, quota};
+pub use policy::commands::{find_policy, policies, policies_of, quota};
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Feature, Registry, View};
@@ -23,8 +23,7 @@ use policy::commands::{check_snapshot_bound, on_run_sealed};
 use proto::VolumeId;
 use schema::refusal::AdminRefusal;
 use schema::table::Table;
-use schema::v1::HealthCheck;
-use std::collections::BTreeMap;
+use schema::v1::{HealthCheck, SnapshotPurpose};
 
 schema::tables! {
     /// This feature's part of the replicated state.
@@ -74,9 +73,9 @@ impl Hooks for Reactions {
         &self,
         state: &MetaState,
         volume: VolumeId,
-        labels: &BTreeMap<String, String>,
+        purpose: SnapshotPurpose,
     ) -> Result<(), AdminRefusal> {
-        check_snapshot_bound(state, volume, labels)
+        check_snapshot_bound(state, volume, purpose)
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {

@@ -4,7 +4,7 @@ use crate::features::snapshots::policy::policy_label;
 use crate::state::MetaState;
 use crate::stored::SnapshotState;
 use proto::{BranchId, Generation, VolumeId};
-use schema::{marks, v1};
+use schema::v1;
 use std::collections::BTreeSet;
 
 pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> Option<v1::Snapshot> {
@@ -22,8 +22,9 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         damaged: state.is_view_damaged(key),
         created_ms: s.created_ms,
         group: s.group.map_or(0, |g| g.0),
-        labels: marks::labels(&s.labels),
-        marks: marks::decode(&s.labels),
+        labels: s.labels.clone(),
+        marks: s.marks.clone(),
+        purpose: s.purpose,
         protect_until_ms: s
             .protected_until(state.header().clock.wall_ms(), state.uptime_ms())
             .unwrap_or(s.protect_until_ms),
@@ -59,6 +60,7 @@ pub(super) fn cold_snapshot_views(state: &MetaState, only: Option<VolumeId>) -> 
             created_ms: cold.created_ms,
             sealed: true,
             cold: true,
+            purpose: cold.purpose,
             ..Default::default()
         }));
     }

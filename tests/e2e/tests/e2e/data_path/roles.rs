@@ -94,7 +94,8 @@ fn check_commands(cluster: &Cluster) -> Result<()> {
 fn check_boundaries(cluster: &Cluster) -> Result<()> {
     cluster.ctl("user create op --role operator --output op")?;
     as_user(cluster, "op", "volume clone secret/base@s lab/leak")?.error_code("E2101")?;
-    as_user(cluster, "op", "snapshot label lab/db@s blockd.backup.r=forged")?.error_code("E1411")?;
+    as_user(cluster, "op", "snapshot label lab/db@s blockd.backup.r=forged")?.success()?;
+    assert!(cluster.json("snapshot show lab/db@s")?["marks"]["backups"]["r"].is_null());
     cluster.refused("user create bob --role admin --output bob --replace", "E1921")?;
     cluster.refused("token create ci --role operator --replace", "E1921")?;
 

@@ -163,7 +163,7 @@ fn check_marks(cluster: &Cluster, admin: &Https, operator: &Https) -> Result<()>
     change(admin, json!({"marks": mark}))?.expect(204)?;
     refused(change(operator, json!({"marks": mark}))?, 403, "E2101")?;
     refused(change(operator, json!({"unmark": mark}))?, 403, "E2101")?;
-    refused(change(admin, json!({"remove": ["blockd.backup.r"]}))?, 400, "E1411")?;
+    change(operator, json!({"remove": ["blockd.backup.r"]}))?.expect(204)?;
     let snapshot = cluster.json("snapshot show lab/db@marked")?;
     assert_eq!((&snapshot["labels"], &snapshot["marks"]["backups"]), (&json!({}), &mark["backups"]));
     cluster.json("snapshot delete lab/db@marked --yes").map(drop)

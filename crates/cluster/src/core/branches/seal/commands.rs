@@ -9,6 +9,7 @@
 //! idempotent.
 
 use crate::core::branches::snapshots::check_protection;
+use crate::core::calls::call::invalid;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_labels, check_name};
@@ -23,34 +24,50 @@ use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, Generation, ScheduleId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::v1::SnapshotPurpose;
+use schema::snapshots::Creator;
+use schema::v1::{Marks, SnapshotPurpose};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of snapshots of one volume.
 pub const SNAPSHOTS_MAX: usize = 10_000;
 /// The reason why a snapshot is created.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum SnapshotOwner {
-    Operator,
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SnapshotOwner<'a> {
+    /// A user or a daemon has asked for it.
+    Client { purpose: SnapshotPurpose, marks: Option<&'a Marks> },
+    /// The safety snapshot of a rollback or a rewind.
+    Rollback,
     /// A hidden snapshot for a clone. Its name is one that administrators cannot use.
     ForkPoint,
     /// The run of a policy that is attached to all of the volumes.
-    Policy {
-        policy: ScheduleId,
-        slot_ms: u64,
-    },
+    Policy { policy: ScheduleId, slot_ms: u64 },
     /// The rewind point of the minute that starts at this time.
     History(u64),
 }
 
-impl SnapshotOwner {
+impl<'a> SnapshotOwner<'a> {
     fn purpose(self) -> SnapshotPurpose {
         match self {
-            SnapshotOwner::Operator => SnapshotPurpose::Manual,
+            SnapshotOwner::Client { purpose, .. } => purpose,
+            SnapshotOwner::Rollback => SnapshotPurpose::Safety,
             SnapshotOwner::ForkPoint => SnapshotPurpose::ForkPoint,
             SnapshotOwner::Policy { .. } => SnapshotPurpose::Scheduled,
             SnapshotOwner::History(_) => SnapshotPurpose::Rewind,
         }
+    }
+
+    fn marks(self) -> Option<&'a Marks> {
+        if let SnapshotOwner::Client { marks, .. } = self { marks } else { None }
+    }
+
+    /// Returns whether a recall is bringing back a snapshot that the volume had, with its former purpose.
+    fn is_recall(self) -> bool {
+        self.marks().is_some_and(|marks| marks.recalled)
+    }
+
+    fn is_allowed_on_hold(self) -> bool {
+        self.is_recall()
+            || matches!(self, SnapshotOwner::Client { purpose, .. } if purpose.is_allowed_on_hold())
     }
 }
 
@@ -75,7 +92,7 @@ impl MetaState {
         // Validate every item first, so that a refusal changes nothing.
         for item in items {
             self.check_item(item)?;
-            if !labels.contains_key(schema::marks::PURPOSE) {
+            if !owner.is_allowed_on_hold() {
                 self.check_not_held(item.volume)?;
             }
         }
@@ -95,6 +112,7 @@ impl MetaState {
                 state: SnapshotState::Sealing.into(),
                 group,
                 labels: labels.clone(),
+                marks: owner.marks().cloned(),
                 protect_until_ms,
                 protect_until_uptime_ms,
                 created_ms: at,
@@ -269,14 +287,24 @@ impl Apply for SnapshotCreate {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let SnapshotCreate { ref items, ref labels, protect_until_ms } = *self;
+        let SnapshotCreate { ref items, ref labels, protect_until_ms, .. } = *self;
+        let purpose = self.purpose();
+        if purpose.creator() == Creator::Cluster {
+            return Err(invalid(format!(
+                "only the cluster itself takes snapshots with the purpose {purpose}"
+            )));
+        }
+        let owner = SnapshotOwner::Client { purpose, marks: self.marks.as_ref() };
         check_labels(labels)?;
         check_protection(at, protect_until_ms)?;
         for item in items {
             check_name(&item.name)?;
-            state.check_snapshot_with_features(item.volume, labels)?;
+            // A recall must not lose a snapshot to a limit that was lowered while the volume was cold.
+            if !owner.is_recall() {
+                state.check_snapshot_with_features(item.volume, purpose)?;
+            }
         }
-        state.begin_seal(at, items, labels, protect_until_ms, SnapshotOwner::Operator)
+        state.begin_seal(at, items, labels, protect_until_ms, owner)
     }
 
     fn request_text(&self, state: &MetaState) -> Option<String> {

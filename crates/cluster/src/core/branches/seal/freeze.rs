@@ -11,7 +11,7 @@ use crate::core::leader::Core;
 use crate::state::MetaState;
 use crate::stored::{SnapshotLabel, SnapshotState};
 use proto::control::SessionKind;
-use proto::{BranchId, Generation, SortedSet, Span, Time, VolumeId};
+use proto::{BranchId, Generation, Span, Time, VolumeId};
 use schema::v1::{self, FreezeState};
 use std::collections::BTreeMap;
 
@@ -254,11 +254,11 @@ impl Core {
                 round.ordered = self.now;
             }
             Phase::Confirmed(_) => {
-                let set = [(schema::marks::QUIESCED.to_owned(), String::new())].into();
+                let marks = Some(v1::Marks { quiesced: true, ..Default::default() });
                 let name = snapshot.name.clone();
                 self.propose_internal(
                     key,
-                    SnapshotLabel { branch, generation, name, set, remove: SortedSet::new() }.into(),
+                    SnapshotLabel { branch, generation, name, marks, ..Default::default() }.into(),
                 );
                 round.phase = Phase::Marking(target);
             }

@@ -6,7 +6,7 @@ use crate::testing::requests::{
     cancel_request, clone_message, config_with, configure_request, copies_request, delete_request,
     delete_snapshot_request, drain_node_request, marked_snapshot_request, min_in_sync_request, parse_pairs,
     rename_request, rename_snapshot_request, rollback_request, shrink_request, snapshot_name,
-    snapshot_request, takeover_request,
+    snapshot_request, snapshot_request_for, takeover_request,
 };
 use crate::{Caller, Request};
 use errors::ErrorCode;
@@ -15,16 +15,15 @@ use schema::roles::Role;
 use schema::rows::Owner;
 use schema::{rpc, v1};
 
-const SAFETY: &str = "before-rollback-1";
+const SAFETY: &str = "previous";
 
 /// Returns a cluster with the volume `lab/v`, an ordinary and a safety snapshot of it, and a rewind window.
 fn site() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.define(Owner::Project, "lab", "").unwrap();
     fleet.create_with("lab/v", 8, "rewind=1h").unwrap();
-    for name in ["s", SAFETY] {
-        fleet.code(snapshot_request("lab/v", name)).unwrap();
-    }
+    fleet.code(snapshot_request("lab/v", "s")).unwrap();
+    fleet.code(snapshot_request_for("lab/v", SAFETY, v1::SnapshotPurpose::Safety)).unwrap();
     fleet
 }
 

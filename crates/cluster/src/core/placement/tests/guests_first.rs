@@ -3,7 +3,7 @@
 use crate::features::volumes;
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{
-    copies_request, create_request, delete_request, marked_snapshot_request, quota_request,
+    copies_request, create_request, delete_request, quota_request, snapshot_request_for,
 };
 use errors::ErrorCode;
 use proto::control::{MetaRequest, MetaResponse};
@@ -160,8 +160,8 @@ fn snapshots_for_backups_neither_use_nor_need_the_quota() {
     fleet.ready("v", 16);
     fleet.admin(quota_request("v", 1)).expect("the volume exists");
     for (id, is_system, fits) in [(1, true, true), (2, false, true), (3, true, true), (4, false, false)] {
-        let marks = v1::Marks { policy: is_system.then(|| "p".into()), ..Default::default() };
-        let request = marked_snapshot_request("v", &format!("s{id}"), marks);
+        let purpose = if is_system { v1::SnapshotPurpose::Backup } else { v1::SnapshotPurpose::Manual };
+        let request = snapshot_request_for("v", &format!("s{id}"), purpose);
         assert_eq!(fleet.admin_delayed(request).is_ok(), fits, "snapshot {id}");
     }
 }

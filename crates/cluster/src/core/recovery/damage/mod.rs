@@ -16,7 +16,6 @@ use proto::control::{DriveStatus, WatchUpdate};
 use proto::limits::BLOCK;
 use proto::text::{abbreviate, count, format_size};
 use proto::{BranchId, ChunkIndex, DriveId, Generation, Span, VolumeId};
-use schema::marks;
 use schema::v1::{Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -174,9 +173,7 @@ fn snapshot_check(state: &MetaState, volume: VolumeId, name: &str) -> Option<Hea
     };
     names.extend((points > 0).then(|| count(points, "rewind point")));
     // A recovery leaves the damage in a safety snapshot or in the base of a backup, and must still end the error.
-    let are_all_automatic = snapshots
-        .iter()
-        .all(|(_, row)| marks::is_system(&row.labels) || marks::is_safety_snapshot(&row.name, &row.labels));
+    let are_all_automatic = snapshots.iter().all(|(_, row)| !row.purpose().uses_quota());
     Some(HealthCheck {
         health: if are_all_automatic { Health::Warn } else { Health::Err }.into(),
         code: health_codes::SNAPSHOT_DAMAGED.into(),

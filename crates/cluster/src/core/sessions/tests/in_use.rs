@@ -5,7 +5,7 @@ use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{
     clone_request, copies_request, delete_request, delete_snapshot_request, grow_request, hold_request,
     rename_request, rename_snapshot_request, restore_request, rollback_request, shrink_request,
-    snapshot_request,
+    snapshot_request, snapshot_request_for,
 };
 use crate::testing::{MIB, task_op};
 use crate::{MetaState, Request};
@@ -153,7 +153,7 @@ fn a_cold_volume_grows_only_while_no_job_works_on_it() {
 fn an_operator_neither_erases_indirectly_nor_gives_data_to_a_project() {
     let (mut fleet, ..) = with_snapshot();
     fleet.define(Owner::Project, "lab", "copies=3").unwrap();
-    fleet.code(snapshot_request("v", "before-rollback-1")).unwrap();
+    fleet.code(snapshot_request_for("v", "before-rollback-1", schema::v1::SnapshotPurpose::Safety)).unwrap();
     let cases = [
         (clone_request(Some("s"), "lab/copy"), false),
         (delete_snapshot_request("v", "before-rollback-1"), false),

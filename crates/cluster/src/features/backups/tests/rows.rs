@@ -103,7 +103,9 @@ fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
     assert_eq!(fleet.code(clone_request(None, "clone")), Err(ErrorCode::VOLUME_HELD));
     assert_eq!(fleet.code(rename_request("v", "w")), Err(ErrorCode::VOLUME_HELD));
     assert_eq!(fleet.code(snapshot_request("v", "s")), Err(ErrorCode::VOLUME_HELD));
-    fleet.code(marked_snapshot_request("v", "s", v1::Marks::for_purpose(v1::Purpose::Recall))).unwrap();
+    fleet
+        .code(marked_snapshot_request("v", "s", v1::Marks { recalled: true, ..Default::default() }))
+        .unwrap();
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 
     hold(&mut fleet, "v", None).unwrap();

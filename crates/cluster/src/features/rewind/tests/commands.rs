@@ -3,11 +3,11 @@
 use crate::Op;
 use crate::features::rewind;
 use crate::stored::{
-    HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, IdlePoint, Rewind, RewindItem, Sealed, StaleAccept,
-    ViewId,
+    ForkPoint, HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, IdlePoint, Rewind, RewindItem, Sealed,
+    StaleAccept, ViewId,
 };
 use crate::testing::*;
-use proto::{BranchId, MemberState};
+use proto::{BranchId, MemberState, SnapshotId};
 use schedule::calendar::MINUTE;
 
 /// Advances to the next minute, and returns the command that records it.
@@ -73,7 +73,8 @@ fn no_volume_is_rewound_if_the_last_one_was_opened_meanwhile() {
     let [first, last] = volumes.map(|(_, branch)| branch);
     record(&mut world, &[first, last]);
     let items = volumes.map(|(volume, branch)| {
-        world.snapshot(volume, "safety").unwrap();
+        let name = Some("safety".into());
+        world.admin(ForkPoint { volume, branch, generation: g(2), id: SnapshotId(9), name }).unwrap();
         RewindItem {
             volume,
             safety: (branch, g(2)).into(),

@@ -10,7 +10,7 @@
 //! A quota reserves space for the snapshots that the attached policies will eventually retain, unless it is
 //! `manual_only`. Attaching a policy or taking a manual snapshot is refused if it would break that
 //! reservation. A scheduled run therefore never fails because of a quota. The snapshots of the backup daemons count
-//! against [`SYSTEM_SNAPSHOTS_MAX`] instead.
+//! against [`SYSTEM_SNAPSHOTS_MAX`] instead, and safety snapshots against [`SAFETY_SNAPSHOTS_MAX`].
 
 use crate::core::branches::seal::commands::SnapshotOwner;
 use crate::core::commands::answer::AdminResponse;
@@ -27,9 +27,10 @@ use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, ScheduleId, VolumeId};
 use schedule::{Moment, Retention, Schedule};
 use schema::event::EventKind;
-use schema::marks;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::ScheduleRow;
+use schema::snapshots::Limit;
+use schema::v1::SnapshotPurpose;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of schedules in one policy.
@@ -38,6 +39,9 @@ pub const SCHEDULES_MAX: usize = 8;
 pub const RETAINED_MAX: u64 = 1000;
 /// The maximum number of snapshots that the backup daemons may keep of one volume.
 pub const SYSTEM_SNAPSHOTS_MAX: usize = 2000;
+/// The number of safety snapshots at which a volume's rollbacks are refused. It is low because an operator can create
+/// them outside the quotas.
+pub const SAFETY_SNAPSHOTS_MAX: usize = 100;
 /// The length of the suffix that snapshot names add to the policy's name, such as `-20261122-0304.2`.
 const NAME_SUFFIX_LEN: usize = 16;
 /// The maximum number of names listed in a refusal.
@@ -178,7 +182,7 @@ impl Apply for QuotaSet {
 }
 
 /// Refuses a manual snapshot that would exceed the volume's quota.
-pub fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
     projects::check_snapshot_limit(state, volume, None)?;
     let Some(quota) = state.features.snapshots.quotas.get(&volume) else { return Ok(()) };
     let manual = charged_snapshots(state, volume).filter(|s| is_manual(state, s)).count() as u64;
@@ -190,33 +194,43 @@ pub fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefus
     Err(AdminRefusal::QuotaFull { name: state.live_name(volume)?, max: quota.max, manual, reserved })
 }
 
-/// Refuses a snapshot with these labels and marks if it would exceed the bound that applies to it.
+/// Refuses a snapshot with this purpose if it would exceed the limit that applies to it.
 pub(crate) fn check_snapshot_bound(
     state: &MetaState,
     volume: VolumeId,
-    labels: &BTreeMap<String, String>,
+    purpose: SnapshotPurpose,
 ) -> Result<(), AdminRefusal> {
-    if !marks::is_system(labels) {
-        return check_quota(state, volume);
+    let limit = purpose.limit();
+    let counted = state.snapshots_of(volume).map(|(_, s)| s).filter(|s| s.purpose().limit() == limit);
+    match limit {
+        None => Ok(()),
+        Some(Limit::Quota) => check_quota(state, volume),
+        Some(Limit::Jobs) => {
+            if counted.count() < SYSTEM_SNAPSHOTS_MAX {
+                return Ok(());
+            }
+            let name = state.live_name(volume)?;
+            Err(AdminRefusal::TooManySnapshots { name, max: SYSTEM_SNAPSHOTS_MAX as u64 })
+        }
+        Some(Limit::Safety) => {
+            // Earlier rollbacks must not stop a recall or a failback, during which no user could delete a snapshot.
+            let max = if state.hold(volume).is_some() { SYSTEM_SNAPSHOTS_MAX } else { SAFETY_SNAPSHOTS_MAX };
+            let existing = Vec::from_iter(counted);
+            if existing.len() < max {
+                return Ok(());
+            }
+            let name = state.live_name(volume)?;
+            let oldest = existing[0].name.clone();
+            Err(AdminRefusal::TooManySafetySnapshots { name, max: max as u64, oldest })
+        }
     }
-    // A recall only brings back the snapshots that the volume had, and must not lose any.
-    let is_bounded =
-        |labels: &BTreeMap<String, String>| marks::is_system(labels) && !labels.contains_key(marks::RECALLED);
-    let count = state.snapshots_of(volume).filter(|(_, s)| is_bounded(&s.labels)).count();
-    if is_bounded(labels) && count >= SYSTEM_SNAPSHOTS_MAX {
-        return Err(AdminRefusal::TooManySnapshots {
-            name: state.live_name(volume)?,
-            max: SYSTEM_SNAPSHOTS_MAX as u64,
-        });
-    }
-    Ok(())
 }
 
 /// Returns the snapshots that count against the volume's quotas. A snapshot of the system counts while it is
 /// protected, because a user has then chosen to keep it.
 fn charged_snapshots(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
     let all = state.snapshots_of(volume).map(|(_, snapshot)| snapshot);
-    all.filter(move |s| !marks::is_system(&s.labels) || s.protect_until_uptime_ms > state.uptime_ms())
+    all.filter(move |s| s.purpose().uses_quota() || s.protect_until_uptime_ms > state.uptime_ms())
 }
 
 /// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was

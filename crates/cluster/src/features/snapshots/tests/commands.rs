@@ -26,7 +26,7 @@ fn item(world: &World, volume: VolumeId, name: &str) -> SnapshotItem {
 }
 
 fn create(items: Vec<SnapshotItem>) -> Op {
-    SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }.into()
+    SnapshotCreate { items, ..Default::default() }.into()
 }
 
 /// Returns the expected response for snapshots started at the given branches and generations.
@@ -181,7 +181,7 @@ fn invalid_snapshot_requests_are_refused() {
             SnapshotCreate {
                 items: vec![item(&world, volume, "a")],
                 labels: [("a b".to_owned(), String::new())].into(),
-                protect_until_ms: 0,
+                ..Default::default()
             }
             .into(),
             ErrorCode::INVALID_LABEL,
@@ -293,7 +293,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         generation: g(1),
         name: "c".into(),
         set: [("app".to_owned(), "db".to_owned())].into(),
-        remove: Default::default(),
+        ..Default::default()
     };
     assert_eq!(world.admin(label), Ok(AdminResponse::Done));
     assert_eq!(world.state.snapshots()[&(branch, g(1))].labels["app"], "db");

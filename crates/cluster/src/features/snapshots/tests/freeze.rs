@@ -90,5 +90,7 @@ fn a_policy_freezes_but_a_dry_run_does_not() {
     report(&mut fleet, round, Frozen);
     fleet.run(Span::secs(1));
     report(&mut fleet, round, Thawed);
-    assert!(fleet.state.snapshots().values().next().unwrap().labels.contains_key(schema::marks::QUIESCED));
+    assert!(
+        fleet.state.snapshots().values().next().unwrap().marks.as_ref().is_some_and(|marks| marks.quiesced)
+    );
 }

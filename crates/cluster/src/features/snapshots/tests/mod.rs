@@ -4,4 +4,5 @@ mod calls;
 mod commands;
 mod freeze;
 mod policies;
+mod purposes;
 mod timing;

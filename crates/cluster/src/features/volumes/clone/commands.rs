@@ -16,7 +16,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::placement::plan::Plan;
-use crate::features::{keys, projects, snapshots};
+use crate::features::{keys, projects};
 use crate::state::MetaState;
 use crate::stored::{
     ForkPoint, ForkPointDrop, Phase, Rollback, Snapshot, SnapshotItem, SnapshotState, SnapshotsStarted,
@@ -25,7 +25,7 @@ use crate::stored::{
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::v1::JobState;
+use schema::v1::{JobState, SnapshotPurpose};
 use std::collections::BTreeMap;
 
 type Point = (BranchId, Generation);
@@ -46,7 +46,7 @@ impl Apply for ForkPoint {
         let ForkPoint { volume, branch, generation, id, ref name } = *self;
         if let Some(name) = name {
             check_name(name)?;
-            snapshots::check_quota(state, volume)?;
+            state.check_snapshot_with_features(volume, SnapshotPurpose::Safety)?;
         }
         let item =
             SnapshotItem { volume, branch, name: name.clone().unwrap_or_else(|| hidden_name(id.0)), id };
@@ -54,7 +54,7 @@ impl Apply for ForkPoint {
         if state.branches[&branch].generation != generation {
             return Err(AdminRefusal::Changed { name: state.volumes[&volume].name.clone() });
         }
-        let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Operator };
+        let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Rollback };
         state.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
     }
 }
@@ -135,7 +135,8 @@ pub(crate) fn check_safety(
     let Some(generation) = safety else { return Ok(()) };
     let epoch = state.branches.get(&expected).map(|b| b.epoch);
     let row = state.snapshots.get(&(expected, generation)).filter(|s| s.state() == SnapshotState::Sealed);
-    if row.is_some_and(|s| Some(s.sealed_in) == epoch) {
+    // A caller can give a manual snapshot the expected name and ID, and could delete that one afterwards.
+    if row.is_some_and(|s| s.purpose() == SnapshotPurpose::Safety && Some(s.sealed_in) == epoch) {
         return Ok(());
     }
     Err(AdminRefusal::Changed { name: state.live_name(volume)? })

@@ -19,7 +19,6 @@ use crate::core::placement::plan::Plan;
 use crate::core::placement::pools::speed::Destination;
 use crate::features::projects::{self, Config};
 use crate::features::rewind::{find_points, find_source};
-use crate::features::snapshots;
 use crate::features::volumes::clone::commands::{check_rollback, hidden_name};
 use crate::registry::Context;
 use crate::stored::{
@@ -30,7 +29,7 @@ use proto::{
     BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, SnapshotId, Span, Time, VolumeId,
 };
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::v1::SnapshotName;
+use schema::v1::{SnapshotName, SnapshotPurpose};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How long a request waits for its snapshot. This covers an earlier seal plus its own.
@@ -229,7 +228,7 @@ impl Attempt {
                     Err(refusal) => return Err(refusal),
                 }
                 if state.snapshot_named(volume, &name).is_none() {
-                    snapshots::check_quota(state, volume)?;
+                    state.check_snapshot_with_features(volume, SnapshotPurpose::Safety)?;
                 }
             }
             match self.ensure_snapshot(cx, volume, self.snapshot_id, Some(name))? {
@@ -260,7 +259,7 @@ impl Attempt {
                 Err(refusal) => return Err(refusal),
             }
             if state.snapshot_named(volume, &name).is_none() {
-                snapshots::check_quota(state, volume)?;
+                state.check_snapshot_with_features(volume, SnapshotPurpose::Safety)?;
             }
         }
         // A dry run continues on a copy of the state, in which no seal would end.
@@ -342,7 +341,7 @@ impl Attempt {
 }
 
 fn safety_name(id: u128) -> String {
-    format!("{}{:08x}", schema::marks::BEFORE_ROLLBACK, id >> 96)
+    format!("before-rollback-{:08x}", id >> 96)
 }
 
 fn plan_rollback(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {

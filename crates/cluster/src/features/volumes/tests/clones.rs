@@ -452,7 +452,7 @@ fn random_op(world: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
             let (volume, branch) = volume?;
             let name = format!("s{}", n[2] % 9);
             let items = vec![SnapshotItem { volume, branch, name, id: SnapshotId(1) }];
-            SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }.into()
+            SnapshotCreate { items, ..Default::default() }.into()
         }
         5..=8 => {
             let ((branch, generation), _) = point?;
@@ -565,14 +565,13 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
 }
 
 #[test]
-fn a_safety_snapshot_counts_toward_the_quota() {
+fn safety_snapshots_and_fork_points_need_no_quota() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     let quota = Some(Quota { max: 1, manual_only: false });
     world.admin(QuotaSet { volume, quota }).expect("the existing snapshot fits");
-    let refused = world.admin(fork_point(volume, branch, 2, 9, Some("before-rollback".into()))).unwrap_err();
-    assert_eq!(refused.code(), ErrorCode::SNAPSHOT_QUOTA);
-    world.admin(fork_point(volume, branch, 2, 10, None)).expect("a hidden fork point is exempt");
+    world.admin(fork_point(volume, branch, 2, 9, Some("before-rollback".into()))).expect("it is exempt");
+    world.admin(fork_point(volume, branch, 3, 10, None)).expect("a hidden fork point is exempt");
 }
 
 #[test]

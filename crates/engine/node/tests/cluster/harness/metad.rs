@@ -270,11 +270,7 @@ impl Metad {
     pub fn snapshot(&mut self, branch: BranchId, name: &str) {
         let id = SnapshotId(self.now.0.into());
         let item = SnapshotItem { volume: self.volume(branch), branch, name: name.into(), id };
-        self.apply(stored::SnapshotCreate {
-            items: vec![item],
-            labels: BTreeMap::new(),
-            protect_until_ms: 0,
-        });
+        self.apply(stored::SnapshotCreate { items: vec![item], ..Default::default() });
     }
 
     pub fn delete_snapshot(&mut self, branch: BranchId, name: &str) {
