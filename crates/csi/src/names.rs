@@ -69,17 +69,9 @@ pub fn group(name: &str) -> String {
     format!("{GROUP_PREFIX}{}", hash(name))
 }
 
-pub fn is_group(snapshot: &str) -> bool {
-    snapshot.starts_with(GROUP_PREFIX)
-}
-
 /// Returns the name of the snapshot that the hosts of a read-only publication map.
 pub fn readers(round: u64) -> String {
     format!("{READERS_PREFIX}{round}")
-}
-
-pub fn is_readers(snapshot: &str) -> bool {
-    snapshot.starts_with(READERS_PREFIX)
 }
 
 fn hash(name: &str) -> String {
@@ -137,7 +129,7 @@ mod tests {
         {
             let mapped = object(name);
             assert!(is_valid(&mapped) && mapped != name, "{name}");
-            assert!(!is_readers(&mapped) && !is_group(&mapped), "{name}");
+            assert!(!mapped.starts_with(READERS_PREFIX) && !mapped.starts_with(GROUP_PREFIX), "{name}");
         }
     }
 }

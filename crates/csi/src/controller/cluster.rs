@@ -195,13 +195,19 @@ impl Cluster {
         &self,
         volumes: &[String],
         name: &str,
+        purpose: meta::SnapshotPurpose,
         labels: BTreeMap<String, String>,
     ) -> Result<Vec<meta::Snapshot>> {
         let full_name =
             |volume: &String| meta::SnapshotName { volume: volume.clone(), snapshot: name.into() };
         let names = volumes.iter().map(full_name).collect();
-        let request =
-            meta::CreateSnapshotsRequest { names, labels, request_id: request_id(), ..Default::default() };
+        let request = meta::CreateSnapshotsRequest {
+            names,
+            labels,
+            purpose: purpose.into(),
+            request_id: request_id(),
+            ..Default::default()
+        };
         let result = self.0.call(request, Rpc::create_snapshots).await.map_err(status);
         // The request of a driver that was killed can still take effect.
         Ok(retry_on(Code::AlreadyExists, result)?.snapshots)

@@ -86,9 +86,15 @@ async fn release_idle_snapshots(cluster: &Cluster, volume: &meta::Volume) -> Res
 /// Deletes the snapshots of earlier read-only publications.
 pub async fn release_unused_snapshots(cluster: &Cluster, volume: &meta::Volume) -> Result<()> {
     let current = readers_snapshot(volume);
-    for snapshot in &volume.snapshots {
-        if names::is_readers(snapshot) && Some(snapshot) != current.as_ref() {
-            cluster.release_snapshot(&volume.name, snapshot).await?;
+    // A snapshot that is newer than `volume` may belong to a later publication.
+    let candidates = Vec::from_iter(volume.snapshots.iter().filter(|name| Some(*name) != current.as_ref()));
+    if candidates.is_empty() {
+        return Ok(());
+    }
+    for snapshot in cluster.snapshots(&volume.name).await? {
+        let name = meta::SnapshotName::of(&snapshot).snapshot;
+        if snapshot.purpose() == meta::SnapshotPurpose::Readers && candidates.contains(&&name) {
+            cluster.release_snapshot(&volume.name, &name).await?;
         }
     }
     Ok(())
@@ -100,10 +106,15 @@ fn readers_snapshot(volume: &meta::Volume) -> Option<String> {
 }
 
 async fn ensure_snapshot(cluster: &Cluster, volume: &str, name: &str) -> Result<()> {
+    let purpose = meta::SnapshotPurpose::Readers;
     let snapshots = cluster.snapshots(volume).await?;
     match snapshots.iter().find(|snapshot| snapshot.name.as_ref().is_some_and(|full| full.snapshot == name)) {
+        // Another snapshot with this name may have older contents.
+        Some(snapshot) if snapshot.purpose() != purpose => Err(Status::failed_precondition(format!(
+            "snapshot {volume}@{name} was not taken for this publication; rename it"
+        ))),
         Some(snapshot) if snapshot.sealed => Ok(()),
         Some(_) => Err(Status::aborted(format!("snapshot {volume}@{name} is still being created"))),
-        None => cluster.create_snapshots(&[volume.into()], name, Default::default()).await.map(drop),
+        None => cluster.create_snapshots(&[volume.into()], name, purpose, Default::default()).await.map(drop),
     }
 }

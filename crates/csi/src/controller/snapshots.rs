@@ -8,6 +8,7 @@ use super::parameters::KUBERNETES_PREFIX;
 use super::{cold, page};
 use crate::{Result, missing, names, required, signed, v1};
 use api::v1 as meta;
+use api::v1::SnapshotPurpose;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tonic::Status;
 
@@ -20,6 +21,8 @@ pub struct Snapshot {
     pub name: String,
     pub size: u64,
     pub clones: Vec<String>,
+    /// Whether it belongs to a group snapshot, whose id is then `name`.
+    is_in_group: bool,
     sealed: bool,
     cold: bool,
     created_ms: u64,
@@ -27,10 +30,22 @@ pub struct Snapshot {
 
 impl From<meta::Snapshot> for Snapshot {
     fn from(snapshot: meta::Snapshot) -> Snapshot {
+        let is_in_group = snapshot.purpose() == SnapshotPurpose::Group;
         let meta::Snapshot { id, name, size, clones, sealed, cold, created_ms, .. } = snapshot;
         let meta::SnapshotName { volume, snapshot: name } = name.unwrap_or_default();
         let volume_id = volume.clone();
-        Snapshot { id: hex::encode(id), volume_id, volume, name, size, clones, sealed, cold, created_ms }
+        Snapshot {
+            id: hex::encode(id),
+            volume_id,
+            volume,
+            name,
+            size,
+            clones,
+            is_in_group,
+            sealed,
+            cold,
+            created_ms,
+        }
     }
 }
 
@@ -48,16 +63,19 @@ impl Snapshot {
             source_volume_id: self.volume_id.clone(),
             creation_time: Some(v1::Timestamp { seconds: signed(self.created_ms / 1000), nanos }),
             ready_to_use: self.sealed,
-            group_snapshot_id: if names::is_group(&self.name) { self.name.clone() } else { String::new() },
+            group_snapshot_id: if self.is_in_group { self.name.clone() } else { String::new() },
         }
     }
 }
 
 /// Returns the snapshots that `filter` selects, except for those of policies and of read-only publications.
 async fn select(cluster: &Cluster, filter: impl Fn(&Snapshot) -> bool) -> Result<Vec<Snapshot>> {
-    let manual = cluster.snapshots("").await?.into_iter().filter(|snapshot| snapshot.policy.is_empty());
-    let mut selected: Vec<Snapshot> = manual.map(Snapshot::from).collect();
-    selected.retain(|snapshot| !names::is_readers(&snapshot.name) && filter(snapshot));
+    let mut all = cluster.snapshots("").await?;
+    all.retain(|snapshot| {
+        !matches!(snapshot.purpose(), SnapshotPurpose::Scheduled | SnapshotPurpose::Readers)
+    });
+    let mut selected: Vec<Snapshot> = all.into_iter().map(Snapshot::from).collect();
+    selected.retain(filter);
     if selected.iter().any(|snapshot| snapshot.volume.contains(names::RETIRED_INFIX)) {
         let retired = cluster.volumes().await?.into_iter().filter(|volume| !volume.retired_name.is_empty());
         let former_names: HashMap<_, _> = retired.map(|volume| (volume.name, volume.retired_name)).collect();
@@ -82,6 +100,7 @@ async fn ensure(
     cluster: &Cluster,
     name: &str,
     volumes: &[String],
+    purpose: SnapshotPurpose,
     labels: BTreeMap<String, String>,
 ) -> Result<Vec<Snapshot>> {
     let existing = select(cluster, |snapshot| snapshot.name == name).await?;
@@ -89,7 +108,7 @@ async fn ensure(
         for volume in volumes {
             cold::local_volume(cluster, volume).await?;
         }
-        let created = cluster.create_snapshots(volumes, name, labels).await?;
+        let created = cluster.create_snapshots(volumes, name, purpose, labels).await?;
         return Ok(created.into_iter().map(Snapshot::from).collect());
     }
     let sources: BTreeSet<&String> = existing.iter().map(|snapshot| &snapshot.volume_id).collect();
@@ -131,7 +150,8 @@ pub async fn create(
 ) -> Result<v1::CreateSnapshotResponse> {
     let name = names::object(required("name", &request.name)?);
     let volumes = [required("source_volume_id", &request.source_volume_id)?.to_owned()];
-    let snapshots = ensure(&cluster, &name, &volumes, labels(&request.parameters)?).await?;
+    let snapshots =
+        ensure(&cluster, &name, &volumes, SnapshotPurpose::Manual, labels(&request.parameters)?).await?;
     Ok(v1::CreateSnapshotResponse { snapshot: snapshots.first().map(Snapshot::describe) })
 }
 
@@ -142,7 +162,7 @@ pub async fn delete(
     let id = required("snapshot_id", &request.snapshot_id)?;
     if let Some(snapshot) = found(find(&cluster, id).await)? {
         let Snapshot { volume, name, .. } = &snapshot;
-        if names::is_group(name) {
+        if snapshot.is_in_group {
             let message =
                 format!("snapshot {id} belongs to the group snapshot {name}; delete the group instead");
             return Err(Status::invalid_argument(message));
@@ -182,7 +202,7 @@ fn describe_group(id: &str, members: &[Snapshot]) -> v1::VolumeGroupSnapshot {
 /// Returns the members of a group. Fails if the caller has listed the members, and one is missing from that list.
 async fn members(cluster: &Cluster, group: &str, expected: &[String]) -> Result<Vec<Snapshot>> {
     required("group_snapshot_id", group)?;
-    let members = select(cluster, |snapshot| snapshot.name == group && names::is_group(group)).await?;
+    let members = select(cluster, |snapshot| snapshot.name == group && snapshot.is_in_group).await?;
     if members.len() < expected.len().max(1) {
         cold::check_all_listed(cluster).await?;
     }
@@ -202,7 +222,14 @@ pub async fn create_group(
     if request.source_volume_ids.is_empty() {
         return Err(missing("source_volume_ids"));
     }
-    let members = ensure(&cluster, &id, &request.source_volume_ids, labels(&request.parameters)?).await?;
+    let members = ensure(
+        &cluster,
+        &id,
+        &request.source_volume_ids,
+        SnapshotPurpose::Group,
+        labels(&request.parameters)?,
+    )
+    .await?;
     Ok(v1::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(describe_group(&id, &members)) })
 }
 
@@ -235,4 +262,19 @@ pub async fn delete_group(
         cluster.release_snapshot(&member.volume, &member.name).await?;
     }
     Ok(v1::DeleteVolumeGroupSnapshotResponse {})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_purpose_makes_a_snapshot_the_member_of_a_group() {
+        let id = names::group("g");
+        for (purpose, group) in [(SnapshotPurpose::Group, id.as_str()), (SnapshotPurpose::Manual, "")] {
+            let name = Some(meta::SnapshotName::new("v", &id));
+            let snapshot = meta::Snapshot { name, purpose: purpose.into(), ..Default::default() };
+            assert_eq!(Snapshot::from(snapshot).describe().group_snapshot_id, group);
+        }
+    }
 }
