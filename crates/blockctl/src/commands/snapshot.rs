@@ -376,7 +376,8 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
     let usage = options.measure(&control, &snapshots).await?;
     let space_header: &[&str] = if options.space { &["EXCLUSIVE", "SHARED", "FREES"] } else { &[] };
     let header =
-        [&["SNAPSHOT", "SIZE"], space_header, &["CREATED", "GROUP", "PROTECTED UNTIL", "LABELS"]].concat();
+        [&["SNAPSHOT", "SIZE"], space_header, &["CREATED", "PURPOSE", "GROUP", "PROTECTED UNTIL", "LABELS"]]
+            .concat();
     let rows = snapshots.iter().map(|snapshot| {
         let mut row = vec![SnapshotName::of(snapshot).to_string(), format_size(snapshot.size)];
         if options.space {
@@ -384,6 +385,7 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
         }
         let age = if snapshot.sealed { ago(snapshot.created_ms) } else { "in progress".into() };
         row.push(age + &text_if(snapshot.damaged, " (damaged)"));
+        row.push(snapshot.purpose().to_string());
         row.extend([group_text(snapshot), protection_text(snapshot), labels_text(&snapshot.labels)]);
         row
     });
@@ -434,6 +436,7 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
             .into(),
         ),
         ("Created", format!("{} ({})", format_date(snapshot.created_ms), ago(snapshot.created_ms))),
+        ("Purpose", snapshot.purpose().to_string()),
         ("Size", format_size(snapshot.size)),
         (
             "Referenced",
@@ -525,6 +528,7 @@ mod tests {
         let snapshot = v1::Snapshot {
             name: Some(SnapshotName::new("v", "a")),
             sealed: true,
+            purpose: v1::SnapshotPurpose::Safety.into(),
             created_ms: 951_782_400_000,
             protect_until_ms: 1_795_316_645_000,
             labels: [("app".into(), "db".into())].into(),
@@ -534,6 +538,7 @@ mod tests {
         for line in [
             "Snapshot:         v@a\n",
             "Created:          2000-02-29 (",
+            "Purpose:          safety\n",
             "Protected until:  2026-11-22T03:04:05Z\n",
             "Labels:           app=db",
         ] {

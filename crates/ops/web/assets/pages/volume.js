@@ -365,6 +365,7 @@ function snapshotRow(snapshot) {
   const notes = [
     snapshot.sealed ? time(created) : 'In progress',
     policy && ` · policy ${policy}`,
+    !policy && snapshot.purpose !== 'manual' && ` · ${snapshot.purpose} snapshot`,
     repositories.length > 0 && ` · in ${repositories.join(', ')}`,
     protectedUntil > now() && ` · protected until ${format.timestamp(protectedUntil)}`,
   ];
