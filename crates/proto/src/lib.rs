@@ -14,6 +14,7 @@
 //! - [`shard`] assigns branches to the threads of a node.
 //! - [`capacity`] computes how much data fits on hosts of unequal sizes.
 //! - [`keys`] defines the keys of encrypted volumes.
+//! - [`purpose`] tells backups from guests when they open a volume.
 //! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`protobuf`] lets these types be fields of metad's rows and commands.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
@@ -37,6 +38,7 @@ pub mod names;
 pub mod payload;
 pub mod pooled;
 pub mod protobuf;
+pub mod purpose;
 pub mod qos;
 pub mod replication;
 pub mod shard;
@@ -57,6 +59,7 @@ pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};
 pub use pooled::{List, Pooled};
 pub use protobuf::{SortedMap, SortedSet};
+pub use purpose::ReaderPurpose;
 pub use record::{Record, RecordKind};
 pub use refusal::Refusal;
 pub use shard::ShardId;

@@ -7,6 +7,7 @@ use client::nbd_client::{self, Client, Settings};
 use client::uri::Uri;
 use errors::ErrorCode;
 use nbd::client::{Command, Extent, Outcome};
+use proto::ReaderPurpose;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -36,9 +37,9 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Opens `export` with the metadata context `context`.
+    /// Opens `export`, a snapshot or a held volume, with the metadata context `context`.
     pub async fn open(daemon: &Daemon, export: &str, context: &str) -> Result<Connection> {
-        let uri = Uri::unix(&daemon.nbd_socket, export);
+        let uri = Uri::unix(&daemon.nbd_socket, ReaderPurpose::Backup.declare(export));
         let context = context.to_owned();
         let (requests, receiver) = mpsc::unbounded_channel();
         let (opened, result) = oneshot::channel();

@@ -12,7 +12,7 @@ const BACKUP_SOCKET: &str = "/run/blockd-backup/nbd.sock";
 
 /// Describes the first of the `connected` clients that is not known to reconnect. This blocks.
 pub fn fragile_client(connected: &[Key]) -> Option<String> {
-    connected.iter().find_map(|Key { client, volume }| {
+    connected.iter().find_map(|Key { client, volume, .. }| {
         let client = match client {
             ClientId::Mapping { .. } => return None,
             ClientId::Process { pid, .. } => {

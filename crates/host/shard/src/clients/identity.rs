@@ -77,14 +77,7 @@ impl ClientId {
     /// Returns whether a client that has lost its connection may still want its disk.
     pub(super) fn may_return(&self, current_boot: &str) -> bool {
         let is_zombie = self.status().is_some_and(|status| status.contains("\nState:\tZ"));
-        // The backup daemon outlives its jobs, which another node may continue.
-        self.presence(current_boot) != Presence::Gone && !is_zombie && !self.is_backup_daemon()
-    }
-
-    /// Returns whether the client is this host's backup daemon, to which the limits of volumes do not apply.
-    pub(crate) fn is_backup_daemon(&self) -> bool {
-        let own_uid = rustix::process::getuid().as_raw();
-        self.status().is_some_and(|status| describes_backup_daemon(&status, own_uid))
+        self.presence(current_boot) != Presence::Gone && !is_zombie
     }
 
     /// Returns the `proc_pid_status(5)` of a visible process.
@@ -112,14 +105,6 @@ impl ClientId {
             ClientId::HiddenProcess { .. } | ClientId::User { .. } => Presence::Unknown,
         }
     }
-}
-
-/// Examines a `proc_pid_status(5)`. A process can choose its name, so its real user must also be root or blockd's own.
-/// Those users control blockd anyway.
-fn describes_backup_daemon(status: &str, own_uid: u32) -> bool {
-    let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next());
-    let uid = field("Uid:").and_then(|uid| uid.parse::<u32>().ok());
-    field("Name:") == Some("blockd-backup") && uid.is_some_and(|uid| uid == 0 || uid == own_uid)
 }
 
 /// Extracts the id from the address `blockd-mapping-ID-SUFFIX`; see `OpenMapping` in `devices.proto`.
@@ -157,15 +142,6 @@ fn parse_start_time(stat: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn another_user_cannot_pose_as_the_backup_daemon() {
-        let passes = |name: &str, uid: u32| {
-            describes_backup_daemon(&format!("Name:\t{name}\nUid:\t{uid}\t0\t0\t0\n"), 7)
-        };
-        assert!(passes("blockd-backup", 0) && passes("blockd-backup", 7));
-        assert!(!passes("blockd-backup", 1000) && !passes("kvm", 0));
-    }
 
     #[test]
     fn reused_process_id_or_another_boot_is_a_different_client() {

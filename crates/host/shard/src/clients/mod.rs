@@ -21,7 +21,7 @@ pub use shared::SharedClients;
 use identity::Presence;
 use node::ResumePoint;
 use proto::control::clients::OpenView;
-use proto::{Span, Time};
+use proto::{ReaderPurpose, Span, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -45,11 +45,27 @@ const PROMPT_RETURN_SECS: u64 = 120;
 pub struct Key {
     /// The client.
     pub client: ClientId,
-    /// The name under which the client opened the volume or snapshot.
+    /// The name under which the client opened the volume or snapshot, without the declaration of a purpose.
     pub volume: String,
+    /// The purpose that blockd has accepted. It is always that of a guest for a plain volume.
+    pub purpose: ReaderPurpose,
 }
 
 impl Key {
+    /// Returns the key of a client that has declared no purpose.
+    pub(crate) fn of_guest(client: ClientId, volume: String) -> Key {
+        Key { client, volume, purpose: ReaderPurpose::Guest }
+    }
+
+    /// Returns whether a local client that runs as `uid` may declare a purpose. blockd runs as `own_uid`.
+    ///
+    /// Root and blockd's own user control blockd anyway, but root in a container does not, and the service of kernel
+    /// devices acts for other users. The writer of a plain volume always needs the protection of a guest.
+    pub(crate) fn may_declare_purpose(&self, uid: u32, own_uid: u32) -> bool {
+        let is_trusted = uid == 0 || uid == own_uid;
+        is_trusted && matches!(self.client, ClientId::Process { .. }) && !self.is_plain_volume()
+    }
+
     /// Returns whether the name has neither a snapshot nor a ticket. A ticket identifies and fences its owner by itself.
     pub(crate) fn is_plain_volume(&self) -> bool {
         !self.volume.contains(['@', ':'])
@@ -96,7 +112,11 @@ struct Record {
 
 impl Record {
     /// Returns whether the client is connected or expected back, provided that it still exists.
-    fn keeps_in_use(&self, client: &ClientId) -> bool {
+    fn keeps_in_use(&self, key: &Key) -> bool {
+        if !key.purpose.is_expected_back() {
+            return self.connections > 0;
+        }
+        let client = &key.client;
         let is_prompt =
             matches!(client, ClientId::Mapping { .. }) || (client.is_remote() && self.disk.read_only);
         !(self.has_left || (is_prompt && self.disconnected_secs > PROMPT_RETURN_SECS))
@@ -247,9 +267,7 @@ impl Clients {
                 ResumePoint::Snapshot { branch, generation, .. } => OpenView::Snapshot(branch, generation),
                 ResumePoint::Fenced => return None,
             };
-            record
-                .keeps_in_use(&key.client)
-                .then(|| (view, (record.connections == 0).then(|| key.client.clone())))
+            record.keeps_in_use(key).then(|| (view, (record.connections == 0).then(|| key.client.clone())))
         };
         self.records.iter().filter_map(view).collect()
     }
@@ -264,7 +282,7 @@ impl Clients {
     }
 
     fn disconnected(&self, client: &ClientId) -> impl Iterator<Item = (&Key, &Record)> {
-        let first = Key { client: client.clone(), volume: String::new() };
+        let first = Key::of_guest(client.clone(), String::new());
         let own = self.records.range(first..).take_while(move |(key, _)| key.client == *client);
         own.filter(|(_, record)| record.connections == 0)
     }

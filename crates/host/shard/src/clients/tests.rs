@@ -1,5 +1,5 @@
 use super::*;
-use proto::{BranchId, Epoch};
+use proto::{BranchId, Epoch, Generation};
 use std::os::unix::net::UnixStream;
 
 const BOOT: [u8; 16] = [1; 16];
@@ -13,7 +13,7 @@ fn disk(epoch: u32) -> Disk {
 }
 
 fn key(client: ClientId) -> Key {
-    Key { client, volume: "v".into() }
+    Key::of_guest(client, "v".into())
 }
 
 fn remote() -> Key {
@@ -170,6 +170,39 @@ fn a_client_keeps_its_volume_in_use_across_a_restart_unless_it_has_left_or_exite
 
     let exited = key(ClientId::Process { boot: hex::encode(BOOT), pid: u32::MAX, start: 1 });
     assert!(open_after_restart(&connected(&[exited]).1).is_empty());
+}
+
+#[test]
+fn a_backup_keeps_its_snapshot_in_use_only_while_it_is_connected() {
+    let point = ResumePoint::Snapshot { branch: BranchId(1), generation: Generation(1), id: 1 };
+    for (purpose, views_after_restart) in [(ReaderPurpose::Guest, 1), (ReaderPurpose::Backup, 0)] {
+        let reader = Key { volume: "v@s".into(), purpose, ..this_process() };
+        let mut clients = Clients::load("", BOOT).unwrap();
+        clients.connect(&reader, Disk { point, size: 4096, read_only: true }, 0);
+        let restarted = Clients::load(&save(&mut clients), BOOT).unwrap();
+        assert_eq!(SharedClients::from(clients).open_views().len(), 1);
+        assert_eq!(restarted.get(&reader).unwrap().point, point);
+        assert_eq!(SharedClients::from(restarted).open_views().len(), views_after_restart);
+    }
+}
+
+#[test]
+fn only_a_visible_process_of_a_trusted_user_may_declare_a_purpose() {
+    const OWN_UID: u32 = 7;
+    for export in ["v@s", "v:1f"] {
+        let reader = Key { volume: export.into(), ..this_process() };
+        assert_eq!(
+            [0, OWN_UID, 1000].map(|uid| reader.may_declare_purpose(uid, OWN_UID)),
+            [true, true, false]
+        );
+    }
+    assert!(!this_process().may_declare_purpose(0, OWN_UID), "a plain volume has only guests");
+    let container = ClientId::HiddenProcess { boot: hex::encode(BOOT), uid: 0, inode: 9 };
+    let device = ClientId::Mapping { boot: hex::encode(BOOT), id: 1 };
+    for client in [container, device, remote().client] {
+        let reader = Key::of_guest(client, "v@s".into());
+        assert!(!reader.may_declare_purpose(0, OWN_UID), "{reader:?}");
+    }
 }
 
 #[test]

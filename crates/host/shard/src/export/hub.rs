@@ -46,10 +46,8 @@ struct Export {
     in_flight_bytes: usize,
     /// Set when the opening phase ends, so that a name that does not open leaves no statistics.
     series: Option<SeriesId>,
-    /// Set while the export is open and its volume has limits.
+    /// Set while the export is open and its volume has limits that apply to the client.
     limited: Option<Source>,
-    /// The client is the backup daemon. The bandwidth limit of its repository bounds it instead of the volume's limits.
-    is_exempt: bool,
     /// The name under which the export is counted in the [`Routes`], once it has opened.
     route: Option<String>,
     /// Whether the end of the connection does not mean that the client has exited.
@@ -177,7 +175,6 @@ impl Hub {
         });
         let phase = Phase::Opening(known);
         let entry = Export {
-            is_exempt: key.client.is_backup_daemon(),
             key,
             phase,
             owner: Some(owner),
@@ -335,13 +332,13 @@ impl Hub {
     }
 
     fn look_up_limits(&mut self, export: ExportId) {
-        let Some(Export { phase: Phase::Open(info), series, limited, is_exempt, .. }) =
+        let Some(Export { phase: Phase::Open(info), series, limited, key, .. }) =
             self.exports.get_mut(&export)
         else {
             return;
         };
         let limits = self.throttle.limits(info.volume);
-        *limited = (limits.is_limited() && !*is_exempt).then_some(Source {
+        *limited = (limits.is_limited() && key.purpose.is_throttled()).then_some(Source {
             volume: info.volume,
             export,
             is_snapshot: info.read_only,

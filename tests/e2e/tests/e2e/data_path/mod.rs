@@ -3,6 +3,7 @@
 mod capture;
 mod floods;
 mod forgery;
+mod purposes;
 mod remote_nbd;
 mod roles;
 

@@ -65,7 +65,7 @@ impl Mappings {
         if let Some(mapping) = self.open.get(&id) {
             return mapping.state.subscribe();
         }
-        let key = Key { client: ClientId::Mapping { boot: cx.hub.records.boot().into(), id }, volume };
+        let key = Key::of_guest(ClientId::Mapping { boot: cx.hub.records.boot().into(), id }, volume);
         match cx.hub.check_shard(&key, moves).and_then(|()| cx.hub.open((Protocol::Mapping, id), key)) {
             Ok(export) => {
                 let (state, receiver) = watch::channel(State::Opening);

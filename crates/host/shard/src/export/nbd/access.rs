@@ -109,7 +109,7 @@ impl Nbd {
         let Some(conn) = self.connections.get(&id).filter(|conn| conn.client.is_remote()) else {
             return Ok(());
         };
-        let key = Key { client: conn.client.clone(), volume: export.into() };
+        let key = Key::of_guest(conn.client.clone(), export.into());
         if self.limits.unsafe_reconnect || !key.is_plain_volume() || cx.hub.records.get(&key).is_some() {
             return Ok(());
         }

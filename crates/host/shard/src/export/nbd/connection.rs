@@ -3,13 +3,13 @@
 //! The connection receives only while the protocol machine accepts input, which gives the client backpressure
 //! through the socket.
 
-use crate::clients::ClientId;
+use crate::clients::{ClientId, Key};
 use crate::net::Stream;
 use crate::ring::tag::Tag;
 use crate::ring::{Outgoing, Ring};
-use nbd::{Piece, Server};
+use nbd::{Piece, Query, Server};
 use proto::access::Grant;
-use proto::{BranchId, ExportId, PageBuf, Payload, Time};
+use proto::{BranchId, ExportId, PageBuf, Payload, ReaderPurpose, Time};
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 
@@ -82,6 +82,27 @@ impl Connection {
     /// Returns the id of a remote client's key.
     pub fn key(&self) -> Option<u128> {
         self.stream.key()
+    }
+
+    /// Returns the client's next request. A purpose is removed from the export's name here, so no later step sees it.
+    pub fn next_query(&mut self) -> Option<Query> {
+        let mut query = self.server.poll()?;
+        if let Query::Export { name, .. } | Query::Contexts { name, .. } = &mut query {
+            self.route.declared = ReaderPurpose::take_from(name);
+        }
+        Some(query)
+    }
+
+    /// Returns the key for the export in the [`Route`]. A client that may not declare a purpose is a guest.
+    pub fn record_key(&self, ring: &Ring<Tag>) -> Key {
+        let mut key = Key::of_guest(self.client.clone(), self.route.name.clone());
+        // The kernel recorded these credentials at the connect, so a setuid program that runs later cannot lend its own.
+        if let Ok((_, uid)) = crate::sys::peer_credentials(&ring.descriptor(self.stream.fd()))
+            && key.may_declare_purpose(uid, rustix::process::geteuid().as_raw())
+        {
+            key.purpose = self.route.declared;
+        }
+        key
     }
 
     /// Takes the socket out of the ring, so that the connection can move to another shard. Returns `None` while a send
@@ -235,6 +256,8 @@ fn zeroes(out: &mut Outgoing, mut len: usize) {
 pub(super) struct Route {
     /// The export's name.
     pub name: String,
+    /// The purpose that the client has declared, whether or not it may.
+    declared: ReaderPurpose,
     /// Whether the client wants to open the export, instead of only inspecting it.
     pub open: bool,
     /// The number of times that the connection has moved for this request.

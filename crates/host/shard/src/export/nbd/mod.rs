@@ -18,7 +18,7 @@ mod succession;
 mod transfer;
 
 use super::hub::Refusal;
-use crate::clients::{ClientId, Disk, Key};
+use crate::clients::{ClientId, Disk};
 use crate::export::front_end::{Context, FrontEnd};
 use crate::export::nbd::convert::refuse;
 use crate::export::requester::{Protocol, Request, Requester};
@@ -358,7 +358,7 @@ impl Nbd {
                 return true;
             };
             let mut dispatched = false;
-            while let Some(ask) = self.connections.get_mut(&id).and_then(|conn| conn.server.poll()) {
+            while let Some(ask) = self.connections.get_mut(&id).and_then(Connection::next_query) {
                 dispatched = true;
                 self.dispatch(cx, id, ask);
             }
@@ -501,9 +501,9 @@ impl Nbd {
     /// Handles `NBD_OPT_INFO`, or with `open`, `NBD_OPT_GO` by asking the state machine to open an export.
     fn select_export(&mut self, cx: &mut Context, id: ConnId, name: String, open: bool) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
-        conn.route.name = name.clone();
+        conn.route.name = name;
         conn.route.open = open;
-        let key = Key { client: conn.client.clone(), volume: name };
+        let key = conn.record_key(cx.ring);
         conn.server.set_single_writer(key.client.is_remote() && key.is_plain_volume());
         let moves = conn.route.moves;
         if open && let Some(predecessor) = self.closing_predecessor(cx, &key) {

@@ -62,10 +62,8 @@ impl VhostUser {
         opened: oneshot::Sender<Result<(), Refusal>>,
     ) -> Result<u64, Refusal> {
         let client = ClientId::of_unix_peer(&socket, cx.hub.records.boot());
-        let key = Key {
-            client: client.map_err(|error| format!("cannot identify the hypervisor: {error}"))?,
-            volume,
-        };
+        let client = client.map_err(|error| format!("cannot identify the hypervisor: {error}"))?;
+        let key = Key::of_guest(client, volume);
         cx.hub.check_shard(&key, moves)?;
         let id = self.next_device;
         self.next_device += 1;
