@@ -16,13 +16,6 @@ const REASON_MAX: usize = 1000;
 
 type Result<T> = std::result::Result<T, ControlError>;
 
-/// Returns a new request ID with which the holder of a volume may change it.
-#[must_use]
-pub fn holder_request_id() -> Vec<u8> {
-    let prefix = proto::RequestId::HOLDER_PREFIX;
-    prefix.into_iter().chain(request_id().into_iter().skip(prefix.len())).collect()
-}
-
 /// Returns whether a commit was refused because a row or a task did not have the expected version.
 #[must_use]
 pub fn is_conflict(error: &ControlError) -> bool {

@@ -859,6 +859,9 @@ pub struct Requester {
     /// The command enters the audit log only if it logs an event.
     #[prost(bool, required, tag = "4")]
     pub is_routine: bool,
+    /// It acts for the job that holds the volume, so the hold does not refuse the command.
+    #[prost(bool, required, tag = "5")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for Requester {
     const NAME: &'static str = "Requester";

@@ -9,6 +9,7 @@ use crate::core::calls::ids::{Proposal, Token};
 use crate::core::calls::scope::Scope;
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::op::Op;
+use crate::core::sessions::holds::ACT_AS_HOLDER;
 use crate::registry::{Context, Handler, REGISTERED};
 use crate::service::{Service, ServiceEffect};
 use crate::state::MetaState;
@@ -223,6 +224,12 @@ impl Service {
         let state = earlier.as_ref().unwrap_or(state);
         if let Some(scope) = call.scope() {
             scope.check_objects(state, &call.request)?;
+        }
+        if call.request.is_from_holder() {
+            call.require(ACT_AS_HOLDER)?;
+            call.require_fresh_login()?;
+            // The core remembers this, because a feature may keep the call and propose its command later.
+            self.core.holders.insert(call.token);
         }
         let reply = (handler.start)(&mut self.features, &mut Context { state, core: &mut self.core }, call)?;
         match &reply {

@@ -49,17 +49,6 @@ id!(/// A random ID for a mutating request to metad. metad caches the first resp
     RequestId(u128), "r");
 id!(/// A reserved field of a write record, which is always 0. An encrypted branch has one key for all its blocks.
     KeyId(u32), "k");
-
-impl RequestId {
-    /// The first bytes of the IDs with which a job changes the volume that it holds. The remaining bytes are random.
-    /// Only an administrator of the cluster can send such an ID, because the leader hashes those of other users.
-    pub const HOLDER_PREFIX: [u8; 6] = *b"holder";
-
-    /// Returns whether the ID begins with [`RequestId::HOLDER_PREFIX`].
-    pub fn is_from_holder(self) -> bool {
-        self.0.to_be_bytes().starts_with(&Self::HOLDER_PREFIX)
-    }
-}
 id!(/// The index of an entry in metad's Raft log.
     LogIndex(u64), "log");
 id!(/// Identifies a background job that an operator can inspect and cancel. IDs start at 1.

@@ -2400,6 +2400,9 @@ pub struct MoveVolumeRequest {
     /// Request id.
     #[prost(bytes = "vec", tag = "6")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "7")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for MoveVolumeRequest {
     const NAME: &'static str = "MoveVolumeRequest";
@@ -6227,6 +6230,9 @@ pub struct DeleteSnapshotRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "3")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for DeleteSnapshotRequest {
     const NAME: &'static str = "DeleteSnapshotRequest";
@@ -6291,6 +6297,9 @@ pub struct LabelSnapshotRequest {
     /// For imports: the new purpose. The only possible change is from `import` to `manual`.
     #[prost(enumeration = "SnapshotPurpose", tag = "7")]
     pub purpose: i32,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "8")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for LabelSnapshotRequest {
     const NAME: &'static str = "LabelSnapshotRequest";
@@ -6903,6 +6912,9 @@ pub struct RollbackVolumeRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "3")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "4")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for RollbackVolumeRequest {
     const NAME: &'static str = "RollbackVolumeRequest";
@@ -6994,6 +7006,9 @@ pub struct ResizeVolumeRequest {
     /// If true, `size` is added to the current size.
     #[prost(bool, tag = "110")]
     pub relative: bool,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "6")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for ResizeVolumeRequest {
     const NAME: &'static str = "ResizeVolumeRequest";
@@ -7046,6 +7061,9 @@ pub struct SetVolumeRequest {
     /// Properties and labels to change.
     #[prost(message, optional, tag = "180")]
     pub config: ::core::option::Option<VolumeConfig>,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "5")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for SetVolumeRequest {
     const NAME: &'static str = "SetVolumeRequest";
@@ -7138,6 +7156,9 @@ pub struct DeleteVolumeRequest {
     /// Moves the volume to the trash even if clones depend on it. It is retained until they are gone.
     #[prost(bool, tag = "6")]
     pub despite_clones: bool,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "7")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for DeleteVolumeRequest {
     const NAME: &'static str = "DeleteVolumeRequest";
@@ -7422,6 +7443,9 @@ pub struct FlattenVolumeRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
+    #[prost(bool, tag = "3")]
+    pub as_holder: bool,
 }
 impl ::prost::Name for FlattenVolumeRequest {
     const NAME: &'static str = "FlattenVolumeRequest";

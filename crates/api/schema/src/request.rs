@@ -29,6 +29,7 @@ pub struct Request {
     call: &'static Call,
     body: Bytes,
     id: Option<RequestId>,
+    as_holder: bool,
     summary: Summary,
 }
 
@@ -57,13 +58,15 @@ impl Request {
             }
             _ => None,
         };
+        let as_holder =
+            message.get_field_by_name("as_holder").is_some_and(|value| value.as_bool() == Some(true));
         // The handler uses another decoder, which refuses some input that this one accepts. It gets only the fields that
         // were understood here, so it can neither fail nor see other objects than those that are checked.
         drop_unknown_fields(&mut message);
         let body = message.encode_to_vec().into();
         let mut summary = Summary::of(&message);
         summary.add_switches_that_are_off(call, &message);
-        Ok(Request { call, body, id, summary })
+        Ok(Request { call, body, id, as_holder, summary })
     }
 
     /// Replaces the ID by which the leader recognizes a retry.
@@ -94,6 +97,12 @@ impl Request {
     #[must_use]
     pub fn id(&self) -> Option<RequestId> {
         self.id
+    }
+
+    /// Returns whether the message has the field `as_holder`, and sets it.
+    #[must_use]
+    pub fn is_from_holder(&self) -> bool {
+        self.as_holder
     }
 
     /// Returns the objects that the request names.

@@ -5,7 +5,6 @@ use crate::{Daemon, Error, Job, Result};
 use api::dry_run;
 use api::v1::{self, Marks, SnapshotPurpose};
 use client::backup_rows::Commit;
-pub use client::backup_rows::holder_request_id;
 use client::control::{ControlError, Rpc, request_id};
 use errors::{ErrorCode, Failure, exit};
 use std::collections::BTreeMap;
@@ -114,7 +113,8 @@ async fn change_marks(
         name,
         marks,
         unmark,
-        request_id: holder_request_id(),
+        request_id: request_id(),
+        as_holder: true,
         ..Default::default()
     };
     Ok(daemon.control.call(request, Rpc::label_snapshot).await.map(drop)?)
@@ -138,8 +138,11 @@ where
 /// Deletes a snapshot. Returns false if metad refuses, as it does for one that is protected, has clones or is gone.
 pub async fn try_delete_snapshot(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> {
     let delete = || {
-        let request =
-            v1::DeleteSnapshotRequest { name: snapshot.name.clone(), request_id: holder_request_id() };
+        let request = v1::DeleteSnapshotRequest {
+            name: snapshot.name.clone(),
+            request_id: request_id(),
+            as_holder: true,
+        };
         daemon.control.call(request, Rpc::delete_snapshot)
     };
     match after_readers(delete).await {
@@ -261,7 +264,8 @@ pub async fn configure(daemon: &Daemon, name: &str, config: v1::VolumeConfig) ->
     let config = Some(config);
     let request = v1::SetVolumeRequest {
         name: name.into(),
-        request_id: holder_request_id(),
+        request_id: request_id(),
+        as_holder: true,
         config,
         ..Default::default()
     };
@@ -316,7 +320,8 @@ pub fn deletion(name: &str) -> v1::DeleteVolumeRequest {
 
 /// Starts to move a volume to `pool`.
 pub async fn start_move(daemon: &Daemon, name: String, pool: String) -> Result<Option<v1::Job>> {
-    let request = v1::MoveVolumeRequest { name, pool, request_id: holder_request_id(), ..Default::default() };
+    let request =
+        v1::MoveVolumeRequest { name, pool, request_id: request_id(), as_holder: true, ..Default::default() };
     Ok(daemon.control.call(request, Rpc::move_volume).await?.job)
 }
 

@@ -195,6 +195,7 @@ impl Scratch {
                 with_snapshots: true,
                 now: true,
                 despite_clones: false,
+                ..Default::default()
             };
             self.control.call(request, Rpc::delete_volume).await?;
             Ok(())

@@ -291,6 +291,7 @@ impl Move {
             zones: self.zones,
             all_zones: self.all_zones,
             request_id: request_id(),
+            ..Default::default()
         };
         let Some(response) = change.send(request, Rpc::move_volume).await? else {
             return Ok(change.preview());

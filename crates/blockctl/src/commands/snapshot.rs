@@ -468,7 +468,11 @@ async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Resul
 async fn delete(context: &Context, names: &[SnapshotName]) -> Result<Output> {
     let change = context.destructive_change(&format!("delete {}", describe(names)), &list(names))?;
     for (index, name) in names.iter().enumerate() {
-        let request = v1::DeleteSnapshotRequest { name: Some(name.clone()), request_id: request_id() };
+        let request = v1::DeleteSnapshotRequest {
+            name: Some(name.clone()),
+            request_id: request_id(),
+            ..Default::default()
+        };
         let result = change.send(request, Rpc::delete_snapshot).await;
         result.map_err(|error| change.failed_after(&names[..index], error))?;
     }

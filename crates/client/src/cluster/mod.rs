@@ -235,7 +235,8 @@ impl Cluster {
     ///
     /// Fails if the volume is not found or is not a clone.
     pub async fn flatten_volume(&self, name: &str) -> Result<JobId> {
-        let request = v1::FlattenVolumeRequest { name: name.into(), request_id: request_id() };
+        let request =
+            v1::FlattenVolumeRequest { name: name.into(), request_id: request_id(), ..Default::default() };
         Ok(JobId(self.control.call(request, Rpc::flatten_volume).await?.id))
     }
 
@@ -291,8 +292,11 @@ impl Cluster {
     ///
     /// Fails if the snapshot is not found, is protected, or has clones.
     pub async fn delete_snapshot(&self, snapshot: &str) -> Result<()> {
-        let request =
-            v1::DeleteSnapshotRequest { name: Some(snapshot_name(snapshot)?), request_id: request_id() };
+        let request = v1::DeleteSnapshotRequest {
+            name: Some(snapshot_name(snapshot)?),
+            request_id: request_id(),
+            ..Default::default()
+        };
         self.control.call(request, Rpc::delete_snapshot).await?;
         Ok(())
     }

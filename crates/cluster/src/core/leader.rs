@@ -87,6 +87,8 @@ pub(crate) struct Core {
     pub(super) internal_keys: BTreeSet<ProposalKey>,
     /// The callers of the requests that await a response.
     pub(crate) callers: BTreeMap<Token, Caller>,
+    /// Those requests that act as the holder of a volume, and whose callers may do so.
+    pub(crate) holders: BTreeSet<Token>,
     pub(super) retries: Retries,
     pub(crate) mounts: MountChecks,
     pub(crate) effects: VecDeque<ServiceEffect>,
@@ -247,6 +249,7 @@ impl Core {
     }
     pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {
         self.dry_runs.end(token);
+        self.holders.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
     }
     /// Answers a call whose handler has returned `Reply::Later`. The message must be of that call's type.
@@ -255,6 +258,7 @@ impl Core {
     }
     pub(crate) fn respond_not_leader(&mut self, token: Token) {
         self.dry_runs.end(token);
+        self.holders.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: None });
     }
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {

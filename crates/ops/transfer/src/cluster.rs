@@ -160,6 +160,7 @@ impl Cluster {
             with_snapshots: true,
             now: true,
             despite_clones: false,
+            ..Default::default()
         };
         match self.call(request, Rpc::delete_volume) {
             Ok(_) => error.cause(format!("the incomplete volume {volume} was deleted")),

@@ -168,7 +168,11 @@ impl ImageExport {
 
 /// A failure is only a warning, because it does not affect the image.
 fn delete_temporary(cluster: &Cluster, name: &SnapshotName) {
-    let request = v1::DeleteSnapshotRequest { name: Some(name.clone()), request_id: request_id() };
+    let request = v1::DeleteSnapshotRequest {
+        name: Some(name.clone()),
+        request_id: request_id(),
+        ..Default::default()
+    };
     if let Err(Failure { message, .. }) = cluster.call(request, Rpc::delete_snapshot) {
         cluster.observer.warn(&format!(
             "the temporary snapshot remains ({message}); run: blockctl snapshot delete {name}"

@@ -17,7 +17,6 @@ use crate::stream::{Begin, Item, SnapshotRef};
 use crate::stream_export::zero_runs;
 use crate::{Ranges, Result, hold, interrupt, staging};
 use api::v1::{self, SnapshotName, SnapshotPurpose};
-use client::backup_rows::holder_request_id;
 use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Error};
 use errors::{ErrorCode, Failure};
@@ -204,7 +203,8 @@ impl Import<'_> {
         let request = v1::LabelSnapshotRequest {
             name: Some(SnapshotName::new(self.volume, &to.name)),
             purpose: SnapshotPurpose::Manual.into(),
-            request_id: holder_request_id(),
+            request_id: request_id(),
+            as_holder: true,
             ..Default::default()
         };
         self.cluster.call(request, Rpc::label_snapshot)?;
@@ -252,7 +252,8 @@ impl Import<'_> {
                 name: name.into(),
                 size: *size,
                 shrink: *size < volume.size,
-                request_id: holder_request_id(),
+                request_id: request_id(),
+                as_holder: true,
                 ..Default::default()
             })
         };

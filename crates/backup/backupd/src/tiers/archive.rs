@@ -45,8 +45,7 @@ fn refusal(name: &str, cause: impl AsRef<str>) -> Error {
 async fn check_unneeded(daemon: &Daemon, name: &str) -> Result<()> {
     // A deletion has exactly these conditions, and metad also knows the clones that no snapshot lists.
     let check = || async move {
-        let request =
-            v1::DeleteVolumeRequest { request_id: volumes::holder_request_id(), ..volumes::deletion(name) };
+        let request = v1::DeleteVolumeRequest { as_holder: true, ..volumes::deletion(name) };
         let run = request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
         let dry = async |rpc: &mut Rpc, request: v1::DeleteVolumeRequest| {
             dry_run::outcome(rpc.delete_volume(dry_run::request(request, Some(run))).await)

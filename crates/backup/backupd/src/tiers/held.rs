@@ -6,7 +6,7 @@ use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result, transfer};
 use api::v1::{self, Marks, SnapshotPurpose};
 use client::backup_rows::Commit;
-use client::control::Rpc;
+use client::control::{Rpc, request_id};
 use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
 use repository::Manifest;
@@ -141,21 +141,23 @@ pub async fn resize(job: &Job, volume: &HeldVolume, size: u64) -> Result<()> {
             shrink,
             discard: shrink,
             relative: false,
-            request_id: volumes::holder_request_id(),
+            request_id: request_id(),
+            as_holder: true,
         };
         let mut resized = daemon.control.call(request.clone(), Rpc::resize_volume).await;
         // A clone, or a volume that was rolled back, can shrink only once it no longer depends on its parent.
         if resized.as_ref().is_err_and(|error| error.is(ErrorCode::CANNOT_SHRINK_CLONE)) {
             let flatten = v1::FlattenVolumeRequest {
                 name: volume.name.clone(),
-                request_id: volumes::holder_request_id(),
+                request_id: request_id(),
+                as_holder: true,
             };
             wait_for_job(
                 daemon,
                 Some(daemon.control.call(flatten, Rpc::flatten_volume).await.map_err(retry_if_busy)?),
             )
             .await?;
-            let request = v1::ResizeVolumeRequest { request_id: volumes::holder_request_id(), ..request };
+            let request = v1::ResizeVolumeRequest { request_id: request_id(), ..request };
             resized = daemon.control.call(request, Rpc::resize_volume).await;
         }
         wait_for_job(daemon, resized.map_err(retry_if_busy)?.job).await?;
@@ -225,7 +227,8 @@ pub async fn roll_back(job: &Job, volume: &HeldVolume, snapshot: &v1::Snapshot) 
     let request = v1::RollbackVolumeRequest {
         name,
         no_safety_snapshot: true,
-        request_id: volumes::holder_request_id(),
+        request_id: request_id(),
+        as_holder: true,
     };
     job.daemon.control.call(request, Rpc::rollback_volume).await.map_err(retry_if_busy)?;
     volumes::wait_until_ready(&job.daemon, &volume.name).await

@@ -5,7 +5,7 @@ use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::prelude::*;
 use crate::values::{self, SnapshotName};
-use client::backup_rows::{Commit, holder_request_id};
+use client::backup_rows::Commit;
 
 /// The class, properties and labels of a new volume.
 #[derive(clap::Args, Debug, Default)]
@@ -233,8 +233,12 @@ impl Rollback {
         // The remains of an interrupted import must not become a snapshot.
         let ends_import = no_safety_snapshot
             && current.hold.as_ref().is_some_and(|hold| hold.kind() == v1::HoldKind::Importing);
-        let request_id = if ends_import { holder_request_id() } else { request_id() };
-        let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id };
+        let request = v1::RollbackVolumeRequest {
+            name,
+            no_safety_snapshot,
+            request_id: request_id(),
+            as_holder: ends_import,
+        };
         let Some(rolled_back) = change.send(request, Rpc::rollback_volume).await? else {
             return Ok(change.preview());
         };

@@ -66,8 +66,15 @@ impl Resize {
         let change = context.risky_change(&format!("resize {outcome}{loss}"), &volume, discard)?;
         let control = change.control();
         let name = volume.clone();
-        let request =
-            v1::ResizeVolumeRequest { name, size, relative, shrink, discard, request_id: request_id() };
+        let request = v1::ResizeVolumeRequest {
+            name,
+            size,
+            relative,
+            shrink,
+            discard,
+            request_id: request_id(),
+            ..Default::default()
+        };
         let Some(resized) = change.send(request, Rpc::resize_volume).await? else {
             return Ok(change.preview());
         };
@@ -124,7 +131,11 @@ impl Flatten {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let change = context.change(&format!("flatten volume {}", self.volume))?;
 
-        let request = v1::FlattenVolumeRequest { name: self.volume.clone(), request_id: request_id() };
+        let request = v1::FlattenVolumeRequest {
+            name: self.volume.clone(),
+            request_id: request_id(),
+            ..Default::default()
+        };
         let Some(flatten) = change.send(request, Rpc::flatten_volume).await? else {
             return Ok(change.preview());
         };

@@ -51,6 +51,7 @@ impl Delete {
                 with_snapshots,
                 now,
                 despite_clones: to_trash,
+                ..Default::default()
             };
             let result = change.send(request, Rpc::delete_volume).await;
             let deleted = result.map_err(|error| change.failed_after(&names[..index], error))?;

@@ -57,9 +57,7 @@ impl DryRuns {
     }
 
     /// Records a command of the request. With `proposal`, its result becomes the request's response.
-    pub(crate) fn record(&mut self, token: Token, mut command: Command, proposal: Option<Proposal>) {
-        // A holder is recognized by the ID of its request.
-        command.request = proposal.and(self.open[&token].request).filter(|id| id.is_from_holder());
+    pub(crate) fn record(&mut self, token: Token, command: Command, proposal: Option<Proposal>) {
         if self.commands.len() == COMMANDS_MAX {
             self.commands.pop_front();
         }

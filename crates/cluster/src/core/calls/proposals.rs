@@ -21,10 +21,13 @@ impl Core {
         if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }
     }
 
-    /// Describes the caller of a command, for the event log, the audit log and the response cache.
+    /// Describes the caller of a command, for the event log, the audit log, the response cache and the holds.
     fn requester(&self, waiter: Waiter, op: &Op) -> Option<Requester> {
         let (Waiter::Admin(token) | Waiter::Attach(token, _)) = waiter else { return None };
-        let caller = self.callers.get(&token)?;
+        let as_holder = self.holders.contains(&token);
+        let Some(caller) = self.callers.get(&token) else {
+            return as_holder.then(|| Requester { as_holder, ..Requester::default() });
+        };
         // The event of an enrollment or an attach names the daemon, and so needs no caller.
         let is_named = matches!(waiter, Waiter::Admin(_)) && caller.principal != Principal::Anonymous;
         // A dry run would copy the whole audit log in order to append to it.
@@ -37,6 +40,7 @@ impl Core {
             project: caller.principal.project().map(String::from),
             audit: is_audited.then(|| caller.entry.clone().sanitized().into()),
             is_routine,
+            as_holder,
         })
     }
 

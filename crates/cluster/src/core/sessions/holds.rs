@@ -4,8 +4,14 @@ use crate::core::commands::command::Command;
 use crate::core::commands::op::HoldRule;
 use crate::state::MetaState;
 use crate::stored::Hold;
-use proto::{BranchId, RequestId, VolumeId};
+use proto::{BranchId, VolumeId};
 use schema::refusal::{AdminRefusal, RecordRefusal};
+use schema::roles::Callers;
+use schema::roles::privileges::Privilege;
+
+/// Setting `as_holder` in a request. The backup daemons and imports do that as root.
+pub(crate) const ACT_AS_HOLDER: Privilege =
+    Privilege { callers: Callers::CLUSTER_ADMINS, action: "act as the holder of a volume" };
 
 impl MetaState {
     /// Returns the volume's hold, if it has one.
@@ -27,7 +33,7 @@ impl MetaState {
 
     /// Refuses a command that would change a volume behind its holder.
     pub(crate) fn check_hold(&self, command: &Command) -> Result<(), AdminRefusal> {
-        if command.request.is_some_and(RequestId::is_from_holder) {
+        if command.caller.as_ref().is_some_and(|caller| caller.as_holder) {
             return Ok(());
         }
         match command.op.hold(self) {

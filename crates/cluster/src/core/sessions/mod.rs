@@ -2,7 +2,7 @@
 //!
 //! `session.rs` has the rules on which consistency depends.
 
-mod holds;
+pub(crate) mod holds;
 pub mod in_use;
 mod limits;
 mod migration;

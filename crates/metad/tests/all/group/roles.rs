@@ -156,6 +156,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         AttachPolicy OPERATORS AttachPolicyRequest { volume: volume, detach: true }
         RenameSnapshot OPERATORS RenameSnapshotRequest { name: of(volume) }
         DeleteSnapshot OPERATORS DeleteSnapshotRequest { name: of(volume) }
+        DeleteSnapshot ADMINS DeleteSnapshotRequest { name: of(volume), as_holder: true }
         ProtectSnapshot OPERATORS ProtectSnapshotRequest { name: of(volume) }
         LabelSnapshot OPERATORS LabelSnapshotRequest { name: of(volume) }
         StartBackup OPERATORS StartBackupRequest { volumes: ["lab/w".to_owned(), volume.into()] }

@@ -203,8 +203,15 @@ impl Difference<'_> {
         let zones =
             zones.split_terminator(',').filter(|_| !all_zones).map(|zone| zone.trim().into()).collect();
         let name = self.name.to_string();
-        let request =
-            v1::MoveVolumeRequest { name, pool, failure_domain, zones, all_zones, request_id: Vec::new() };
+        let request = v1::MoveVolumeRequest {
+            name,
+            pool,
+            failure_domain,
+            zones,
+            all_zones,
+            request_id: Vec::new(),
+            ..Default::default()
+        };
         let step = Step::new(Kind::Volume, self.name, details, Request::Move(request));
         Ok((!step.details.is_empty()).then_some(Step { consent: Consent::Move, ..step }))
     }
@@ -281,7 +288,14 @@ impl Difference<'_> {
         let (copies, min_in_sync) = if changes_replication { (copies, min_in_sync) } else { (None, None) };
         let name = self.name.to_string();
         let config = Some(config);
-        let request = v1::SetVolumeRequest { name, copies, min_in_sync, config, request_id: Vec::new() };
+        let request = v1::SetVolumeRequest {
+            name,
+            copies,
+            min_in_sync,
+            config,
+            request_id: Vec::new(),
+            ..Default::default()
+        };
         let consent = if needs_confirmation { Consent::Confirmation } else { Consent::None };
         let step = Step { consent, ..Step::new(Kind::Volume, self.name, details, Request::Set(request)) };
         Ok((!step.details.is_empty()).then_some(step))

@@ -5,10 +5,10 @@ use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{
     clone_request, copies_request, delete_request, delete_snapshot_request, grow_request, hold_request,
     rename_request, rename_snapshot_request, restore_request, rollback_request, shrink_request,
-    snapshot_request, snapshot_request_for,
+    snapshot_name, snapshot_request, snapshot_request_for,
 };
 use crate::testing::{MIB, task_op};
-use crate::{MetaState, Request};
+use crate::{Caller, MetaState, Request};
 use errors::ErrorCode;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaRequest};
@@ -16,6 +16,7 @@ use proto::{BranchId, NodeId, ProcessNumber, Span, VolumeId};
 use schema::roles::Role;
 use schema::rows::task_work::Work;
 use schema::rows::{Owner, RecallWork};
+use schema::{rpc, v1};
 
 /// Returns a cluster with the snapshot `v@s`.
 fn with_snapshot() -> (Fleet, VolumeId, BranchId) {
@@ -132,7 +133,46 @@ fn only_the_holder_changes_the_contents_and_snapshots_of_a_held_volume() {
         assert_eq!(fleet.code(request.clone()), Err(ErrorCode::VOLUME_HELD), "{request:?}");
     }
     let token = fleet.begin(u128::from_be_bytes(*b"holder0123456789"), delete);
-    fleet.response(token, 2).unwrap();
+    let refusal = fleet.response(token, 2).unwrap_err();
+    assert_eq!(refusal.code(), ErrorCode::VOLUME_HELD, "a request ID confers nothing");
+    fleet.code(deletion_by_holder()).unwrap();
+}
+
+fn deletion_by_holder() -> Request {
+    let name = Some(snapshot_name("v", "s"));
+    Request::new(
+        rpc::DeleteSnapshot,
+        v1::DeleteSnapshotRequest { name, as_holder: true, ..Default::default() },
+    )
+}
+
+/// The feature `volumes` proposes this command itself, instead of returning it to the dispatcher.
+fn rollback_by_holder() -> Request {
+    let message = v1::RollbackVolumeRequest {
+        name: Some(snapshot_name("v", "s")),
+        no_safety_snapshot: true,
+        as_holder: true,
+        ..Default::default()
+    };
+    Request::new(rpc::RollbackVolume, message)
+}
+
+#[test]
+fn only_an_administrator_with_a_fresh_login_acts_as_a_holder_even_in_a_dry_run() {
+    for request in [deletion_by_holder(), rollback_by_holder()] {
+        let (mut fleet, volume, _) = with_snapshot();
+        fleet.code(hold(volume, true)).unwrap();
+        for (caller, expected) in [
+            (user(Role::Operator, None), Err(ErrorCode::FORBIDDEN)),
+            (Caller { is_stale: true, ..user(Role::Admin, None) }, Err(ErrorCode::FRESH_LOGIN_REQUIRED)),
+            (user(Role::Admin, None), Ok(())),
+        ] {
+            fleet.caller = Some(caller);
+            let dry = fleet.dry_run(1, request.clone());
+            assert_eq!(dry.map(drop).map_err(|refusal| refusal.code()), expected, "{request:?}");
+            assert_eq!(fleet.code(request.clone()), expected, "{request:?}");
+        }
+    }
 }
 
 #[test]
