@@ -193,7 +193,25 @@ impl Commit {
 
     /// Places or replaces the hold of the volume with this ID. `reason` completes the sentence "Volume NAME is ...".
     pub fn hold(mut self, volume: u64, kind: v1::HoldKind, reason: &str, ticket: u64) -> Commit {
-        self.0.holds.push(v1::HoldChange { volume, reason: one_line(reason), ticket, kind: kind.into() });
+        self.0.holds.push(v1::HoldChange {
+            volume,
+            reason: one_line(reason),
+            ticket,
+            kind: kind.into(),
+            imported_snapshot: None,
+        });
+        self
+    }
+
+    /// Like [`Commit::hold`], for the import of the snapshot with this ID in hexadecimal.
+    pub fn hold_for_import(mut self, volume: u64, snapshot: &str, reason: &str, ticket: u64) -> Commit {
+        self.0.holds.push(v1::HoldChange {
+            volume,
+            reason: one_line(reason),
+            ticket,
+            kind: v1::HoldKind::Importing.into(),
+            imported_snapshot: Some(snapshot.into()),
+        });
         self
     }
 

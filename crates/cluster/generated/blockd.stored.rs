@@ -2626,6 +2626,9 @@ pub struct Hold {
     /// The holder opens the volume as `NAME:TICKET`, with this number in hexadecimal.
     #[prost(fixed64, required, tag = "3")]
     pub ticket: u64,
+    /// For an import, the ID of the snapshot that is being written, in hexadecimal.
+    #[prost(string, optional, tag = "4")]
+    pub imported_snapshot: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Hold {
     const NAME: &'static str = "Hold";

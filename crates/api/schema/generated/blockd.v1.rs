@@ -7469,6 +7469,9 @@ pub struct Hold {
     /// The number of manual snapshots in the volume's cold copy. Unset if the cluster does not know them.
     #[prost(uint64, optional, tag = "13")]
     pub cold_snapshots: ::core::option::Option<u64>,
+    /// For an import, the id of the snapshot that is being written, in hexadecimal.
+    #[prost(string, optional, tag = "14")]
+    pub imported_snapshot: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Hold {
     const NAME: &'static str = "Hold";
@@ -9991,6 +9994,9 @@ pub struct HoldChange {
     /// The kind of the hold.
     #[prost(enumeration = "HoldKind", tag = "304")]
     pub kind: i32,
+    /// For an import, the id of the snapshot that is being written, in hexadecimal.
+    #[prost(string, optional, tag = "4")]
+    pub imported_snapshot: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for HoldChange {
     const NAME: &'static str = "HoldChange";

@@ -1,12 +1,12 @@
 //! Keeps a volume on hold during an incremental import.
 //!
 //! Until the import ends, the head is a mix of two snapshots. The hold outlives a killed import, so no guest, clone,
-//! snapshot or backup can get that mix. Its reason names the stream's snapshot ID, by which a repetition recognizes it.
+//! snapshot or backup can get that mix. The hold records the stream's snapshot ID, by which a repetition recognizes it.
 
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::stream::SnapshotRef;
-use api::v1::{self, HoldKind, SnapshotName};
+use api::v1::{self, SnapshotName};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns whether an earlier import of `to` has left the volume on hold. Fails if it has any other hold.
 pub fn is_left_by(volume: &v1::Volume, to: &SnapshotRef) -> Result<bool> {
     let Some(hold) = &volume.hold else { return Ok(false) };
-    if hold.kind() == HoldKind::Importing && hold.reason.contains(&to.id) {
+    if hold.imported_snapshot.as_ref() == Some(&to.id) {
         return Ok(true);
     }
     Err(Failure::new(ErrorCode::STREAM_MISMATCH, format!("cannot import into volume {}", volume.name))
@@ -37,7 +37,7 @@ pub fn place(cluster: &Cluster, latest: &SnapshotName, to: &SnapshotRef) -> Resu
         let volume = cluster.volume(&latest.volume)?;
         // A commit would replace the hold of a backup daemon.
         is_left_by(&volume, to)?;
-        match send(cluster, &Commit::new().hold(volume.id, HoldKind::Importing, &reason, ticket)) {
+        match send(cluster, &Commit::new().hold_for_import(volume.id, &to.id, &reason, ticket)) {
             Err(error) if error.code == ErrorCode::VOLUME_ATTACHED && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(100));
             }
@@ -54,4 +54,25 @@ pub fn release(cluster: &Cluster, name: &str, to: &SnapshotRef) -> Result<()> {
 
 fn send(cluster: &Cluster, commit: &Commit) -> Result<()> {
     Ok(cluster.runtime.block_on(commit.send(&cluster.control)).map(drop)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_does_not_take_a_hold_whose_reason_only_mentions_its_id() {
+        let snapshot = |digit: &str| SnapshotRef { name: "s".into(), id: digit.repeat(32), created_ms: 0 };
+        let own = snapshot("a");
+        let other = snapshot("b");
+        let hold = v1::Hold {
+            kind: v1::HoldKind::Importing.into(),
+            reason: format!("incomplete until snapshot after-{} is imported", other.id),
+            imported_snapshot: Some(own.id.clone()),
+            ..Default::default()
+        };
+        let volume = v1::Volume { hold: Some(hold), ..Default::default() };
+        assert!(is_left_by(&volume, &own).unwrap());
+        assert_eq!(is_left_by(&volume, &other).unwrap_err().code, ErrorCode::STREAM_MISMATCH);
+    }
 }

@@ -185,7 +185,13 @@ fn hold_commit(change: v1::HoldChange) -> v1::BackupCommit {
 
 fn hold(cluster: &mut Cluster, volume: VolumeId, branch: BranchId) {
     let kind = v1::HoldKind::Standby.into();
-    let hold = v1::HoldChange { volume: volume.0, kind, reason: "a standby".into(), ticket: 1 };
+    let hold = v1::HoldChange {
+        volume: volume.0,
+        kind,
+        reason: "a standby".into(),
+        ticket: 1,
+        ..Default::default()
+    };
     if cluster.commit(hold_commit(hold)).is_ok() {
         let is_unused = !cluster.truth.guests.contains_key(&branch);
         cluster.truth.require(is_unused, "IN-USE", &format!("the hold of {branch}"));

@@ -215,7 +215,12 @@ impl BackupChange {
     fn changed_holds(&self, state: &MetaState) -> BTreeMap<VolumeId, Option<Hold>> {
         let mut holds = BTreeMap::new();
         for change in &self.commit.holds {
-            let hold = Hold { kind: change.kind, reason: change.reason.clone(), ticket: change.ticket };
+            let hold = Hold {
+                kind: change.kind,
+                reason: change.reason.clone(),
+                ticket: change.ticket,
+                imported_snapshot: change.imported_snapshot.clone(),
+            };
             holds.insert(VolumeId(change.volume), (!change.reason.is_empty()).then_some(hold));
         }
         holds.retain(|volume, hold| state.hold(*volume) != hold.as_ref());

@@ -283,6 +283,7 @@ pub(crate) fn hold(state: &MetaState, volume: VolumeId) -> Option<v1::Hold> {
     state.hold(volume).map(|hold| v1::Hold {
         kind: hold.kind,
         reason: hold.reason.clone(),
+        imported_snapshot: hold.imported_snapshot.clone(),
         cold_snapshots: state.backups().cold_snapshots(volume).map(|cold| cold.len() as u64),
     })
 }
