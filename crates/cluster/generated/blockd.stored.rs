@@ -862,6 +862,9 @@ pub struct Requester {
     /// It acts for the job that holds the volume, so the hold does not refuse the command.
     #[prost(bool, required, tag = "5")]
     pub as_holder: bool,
+    /// The name of the user, if it is one.
+    #[prost(string, optional, tag = "6")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Requester {
     const NAME: &'static str = "Requester";

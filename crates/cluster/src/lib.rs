@@ -43,7 +43,7 @@ mod testing;
 mod tests;
 
 pub use crate::core::calls::call::Inputs;
-pub use crate::core::calls::ids::{Caller, Proposal, Token};
+pub use crate::core::calls::ids::{Caller, Identity, Proposal, Token};
 pub use crate::core::commands::answer::{AdminResponse, Outcome, Response};
 pub use crate::core::commands::command::{Command, DecodeError};
 pub use crate::core::commands::op::Op;

@@ -1083,5 +1083,6 @@ impl Fleet {
 pub fn user(role: Role, project: Option<&str>) -> Caller {
     let rights = Rights { role, project: project.map(String::from) };
     let entry = schema::audit::Entry { caller: "user/alice".into(), ..Default::default() };
-    Caller { principal: Principal::Holder(rights), is_stale: false, entry }
+    let identity = crate::Identity::User("alice".into());
+    Caller { identity, principal: Principal::Holder(rights), is_stale: false, entry }
 }

@@ -2,6 +2,7 @@
 
 use proto::{NodeId, ScheduleId};
 use schema::roles::Principal;
+use std::fmt;
 
 /// Identifies a request that awaits a response. The I/O layer chooses the value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -11,14 +12,48 @@ pub struct Token(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Proposal(pub u64);
 
+/// The user or the token that authentication has established. It is the same through every host.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Identity {
+    /// The user with this name, by a certificate or a login.
+    User(String),
+    /// The API token with this name. It does not have the grants of its user.
+    Token(String),
+    /// A daemon, a client of a local socket, or an anonymous client.
+    Other,
+}
+
+impl Identity {
+    /// Returns the name of the user, if the caller is one.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        match self {
+            Identity::User(name) => Some(name),
+            Identity::Token(_) | Identity::Other => None,
+        }
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Identity::User(name) => write!(f, "user/{name}"),
+            Identity::Token(name) => write!(f, "token/{name}"),
+            Identity::Other => f.write_str("the caller"),
+        }
+    }
+}
+
 /// The sender of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Caller {
+    /// Who it is.
+    pub identity: Identity,
     /// Its rights.
     pub principal: Principal,
     /// Whether it uses a dashboard session whose login is too old for sensitive changes.
     pub is_stale: bool,
-    /// Its name, its address and its request. The time and the result are not set yet.
+    /// Its name, its address and its request, as the logs show them. The time and the result are not set yet.
     pub entry: schema::audit::Entry,
 }
 

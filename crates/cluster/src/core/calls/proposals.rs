@@ -37,6 +37,7 @@ impl Core {
             || schema::calls::all().get(&caller.entry.action).is_some_and(|call| call.is_routine);
         Some(Requester {
             name: is_named.then(|| caller.entry.caller.clone()),
+            user: caller.identity.user().map(String::from),
             project: caller.principal.project().map(String::from),
             audit: is_audited.then(|| caller.entry.clone().sanitized().into()),
             is_routine,

@@ -6,7 +6,7 @@
 //!
 //! Only refusals are redacted centrally. Each handler must remove other projects' names from its own response.
 
-use crate::core::calls::ids::Caller;
+use crate::core::calls::ids::{Caller, Identity};
 use crate::core::commands::op::Op;
 use crate::core::jobs;
 use crate::state::MetaState;
@@ -55,8 +55,7 @@ fn hide<'n>(project: Option<&str>, names: impl IntoIterator<Item = &'n mut Strin
 
 /// The objects that a user or an API token may see and change.
 pub(crate) struct Scope<'a> {
-    /// The caller's name, without the host through which a token has reached the cluster.
-    caller: &'a str,
+    caller: &'a Identity,
     rights: &'a Rights,
 }
 
@@ -64,15 +63,14 @@ impl<'a> Scope<'a> {
     /// Returns `None` if the caller is a daemon or an administrator of the cluster.
     pub(crate) fn of(caller: &'a Caller) -> Option<Scope<'a>> {
         let Principal::Holder(rights) = &caller.principal else { return None };
-        let name = &caller.entry.caller;
-        let caller = name.split_once('@').map_or(name.as_str(), |(token, _)| token);
-        (*rights != Rights::cluster(Role::Admin)).then_some(Scope { caller, rights })
+        (*rights != Rights::cluster(Role::Admin)).then_some(Scope { caller: &caller.identity, rights })
     }
 
     /// Maps an ID that the caller has chosen into a space of its own. It can then neither fetch the cached response
     /// to another caller's request, nor join another caller's dry run or measurement.
     pub(crate) fn isolate(&self, id: &mut RequestId) {
-        let hash = schema::audit::hash(&[self.caller, &self.rights.to_string(), &id.0.to_string()]);
+        let hash =
+            schema::audit::hash(&[&self.caller.to_string(), &self.rights.to_string(), &id.0.to_string()]);
         id.0 = u128::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"));
     }
 
@@ -119,7 +117,7 @@ impl<'a> Scope<'a> {
     }
 
     pub(crate) fn forbid(&self, action: &str) -> AdminRefusal {
-        AccessRefusal::forbidden(self.caller, self.rights, action).into()
+        AccessRefusal::forbidden(&self.caller.to_string(), self.rights, action).into()
     }
 
     /// The refusal for an object of another project does not depend on whether that object exists.
@@ -148,8 +146,11 @@ impl<'a> Scope<'a> {
 
     /// Returns whether the volume belongs into the caller's lists.
     pub(crate) fn sees(&self, state: &MetaState, name: &str) -> bool {
-        let user = self.caller.strip_prefix("user/").unwrap_or_default();
-        let owns = || state.volume_named(name).is_some_and(|(id, _)| state.access().may_write(user, id));
+        let owns = || {
+            state.volume_named(name).is_some_and(|(id, _)| {
+                self.caller.user().is_some_and(|user| state.access().may_write(user, id))
+            })
+        };
         self.contains(name) && (self.rights.role != Role::Provisioner || owns())
     }
 

@@ -96,8 +96,7 @@ fn is_provisioner(state: &MetaState, name: &str) -> bool {
 
 /// Grants a new volume to the provisioner that has created it.
 pub(crate) fn grant_to_creator(state: &mut MetaState, command: &Command, response: &Response) {
-    let caller = command.caller.as_ref().and_then(|caller| caller.name.as_deref());
-    if let Some(name) = caller.and_then(|caller| caller.strip_prefix("user/"))
+    if let Some(name) = command.caller.as_ref().and_then(|caller| caller.user.as_deref())
         && is_provisioner(state, name)
         && let Response::Admin(Ok(output)) = response
         && let Ok(created) = output.get::<v1::VolumeCreated>()

@@ -6,6 +6,7 @@
 use super::commands::publication;
 use super::rows::HOST_MAX;
 use crate::core::calls::call::Call;
+use crate::core::calls::ids::Identity;
 use crate::features::publications::ProvisioningRefusal;
 use crate::registry::Context;
 use crate::state::MetaState;
@@ -20,7 +21,7 @@ const SILENCE: Span = Span::secs(30);
 /// When each host was last seen, and by which caller. Two orchestrators may give their hosts the same names.
 #[derive(Debug, Default)]
 pub(super) struct Presence {
-    seen: BTreeMap<(String, String), Time>,
+    seen: BTreeMap<(String, Identity), Time>,
     next_sweep: Time,
 }
 
@@ -31,7 +32,7 @@ impl Presence {
             return Err(ProvisioningRefusal::BadHost.into());
         }
         if !call.is_dry_run {
-            self.record(now, host, name_of_caller(call));
+            self.record(now, host, identity_of(call));
         }
         Ok(())
     }
@@ -46,14 +47,14 @@ impl Presence {
     ) -> Result<(), AdminRefusal> {
         let state = cx.state;
         let now = cx.core.now;
-        let caller = name_of_caller(call);
+        let caller = identity_of(call);
         // Devices keep working without their mapping service, and without a route to metad.
         let mut own = state.volumes().keys().filter(|id| **id == volume || is_granted(state, &caller, **id));
         let has_session = own.any(|id| has_session_for_host(cx, *id, host));
         if has_session && !call.is_dry_run {
             self.record(now, host.into(), caller.clone());
         }
-        let counts = |witness: &str| witness == caller || is_granted(state, witness, volume);
+        let counts = |witness: &Identity| *witness == caller || is_granted(state, witness, volume);
         if has_session || now.since(cx.core.since) < SILENCE || self.is_recent(now, host, counts) {
             let name = state.volumes()[&volume].name.clone();
             return Err(ProvisioningRefusal::HostAlive { name, host: host.into() }.into());
@@ -61,7 +62,7 @@ impl Presence {
         Ok(())
     }
 
-    fn record(&mut self, now: Time, host: String, caller: String) {
+    fn record(&mut self, now: Time, host: String, caller: Identity) {
         if now >= self.next_sweep {
             self.seen.retain(|_, at| now.since(*at) < SILENCE);
             self.next_sweep = now + SILENCE;
@@ -70,19 +71,19 @@ impl Presence {
     }
 
     /// Returns whether a caller that `counts` has seen the host within [`SILENCE`].
-    fn is_recent(&self, now: Time, host: &str, counts: impl Fn(&str) -> bool) -> bool {
+    fn is_recent(&self, now: Time, host: &str, counts: impl Fn(&Identity) -> bool) -> bool {
         self.seen
             .iter()
             .any(|((known, caller), at)| known == host && now.since(*at) < SILENCE && counts(caller))
     }
 }
 
-fn is_granted(state: &MetaState, caller: &str, volume: VolumeId) -> bool {
-    caller.strip_prefix("user/").is_some_and(|user| state.access().may_write(user, volume))
+fn is_granted(state: &MetaState, caller: &Identity, volume: VolumeId) -> bool {
+    caller.user().is_some_and(|user| state.access().may_write(user, volume))
 }
 
-fn name_of_caller(call: &Call) -> String {
-    call.caller.as_ref().map(|caller| caller.entry.caller.clone()).unwrap_or_default()
+fn identity_of(call: &Call) -> Identity {
+    call.caller.as_ref().map_or(Identity::Other, |caller| caller.identity.clone())
 }
 
 /// Returns whether the host's device is connected to a running node. TCP keepalives end the connection of a dead

@@ -12,6 +12,7 @@ use api::pki::Subject;
 use api::tokens::ADDRESS_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
+use cluster::Identity;
 use schema::calls;
 use schema::roles::Principal;
 use std::net::IpAddr;
@@ -87,6 +88,9 @@ impl Gate {
             Subject::Node(id) if roster.nodes.contains_key(id) => format!("node/{}", roster.nodes[id].0),
             subject => subject.to_string(),
         };
+        if let Subject::User(name) = &peer.subject {
+            origin.caller.identity = Identity::User(name.clone());
+        }
         if let Some(principal) = principal_of(&peer.subject, &roster) {
             origin.caller.principal = principal;
             // A daemon's kind is in its certificate, so this refusal does not depend on the roster.

@@ -14,7 +14,7 @@ use api::pki::{Certificate, Subject};
 use api::tokens::{LOGIN_PREFIX, STALE_HEADER};
 use axum::extract::Request;
 use axum::response::Response;
-use cluster::Caller;
+use cluster::{Caller, Identity};
 use errors::ErrorCode;
 use proto::NodeId;
 use schema::access::AccessRefusal;
@@ -72,7 +72,7 @@ impl Origin {
         let entry = schema::audit::Entry { caller, address, action, ..Default::default() };
         let is_stale = request.headers().contains_key(STALE_HEADER);
         Origin {
-            caller: Caller { principal: Principal::Anonymous, is_stale, entry },
+            caller: Caller { identity: Identity::Other, principal: Principal::Anonymous, is_stale, entry },
             peer: None,
             token: None,
             object: Arc::default(),
@@ -88,6 +88,7 @@ impl Origin {
             hex::decode_to_slice(text, &mut stamp).map_err(|_| invalid_token())?;
             let (name, rights) = roster.login(&stamp).ok_or_else(invalid_token)?;
             self.caller.entry.caller = format!("user/{name}@{host}");
+            self.caller.identity = Identity::User(name.to_owned());
             self.token = Some(stamp);
             self.caller.principal = Principal::Holder(rights);
             return Ok(());
@@ -97,6 +98,7 @@ impl Origin {
             let token =
                 roster.access.api_tokens().get(name).filter(|token| token.is_current(platform::wall_ms()));
             let token = token.ok_or_else(invalid_token)?;
+            self.caller.identity = Identity::Token(name.to_owned());
             self.token = Some(token.hash.as_slice().try_into().map_err(|_| invalid_token())?);
             self.caller.principal = Principal::Holder(token.rights.clone());
         }
@@ -105,7 +107,8 @@ impl Origin {
 
     /// Fails unless the schema allows the call.
     fn authorize(&self) -> Result<(), Status> {
-        let Caller { principal, is_stale, entry: schema::audit::Entry { caller, action, .. } } = &self.caller;
+        let Caller { principal, is_stale, entry: schema::audit::Entry { caller, action, .. }, .. } =
+            &self.caller;
         match principal {
             _ if *is_stale && calls::allow(principal, action) && calls::all()[action].needs_fresh_login => {
                 Err(refused(&AccessRefusal::StaleLogin.into()))

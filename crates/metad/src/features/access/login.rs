@@ -11,12 +11,12 @@ use crate::rpc::routes::Routes;
 use api::error::refusal;
 use api::pki::Fingerprint;
 use api::v1::{self, Done};
-use cluster::Op;
 use cluster::features::access::INVITATION_TTL_MS;
 use cluster::stored::{
     CertificateSet, InvitationAccept, PasswordLogin, PasswordSet, ProviderLogin, ProviderSet, TotpSet,
     UserDelete, UserInvite, UserRoleSet,
 };
+use cluster::{Identity, Op};
 use errors::ErrorCode;
 use platform::wall_ms;
 use prost::Message;
@@ -73,15 +73,11 @@ fn login_rights(role: &str) -> Result<Rights, Status> {
         .ok_or_else(|| invalid("the role must be admin, operator or viewer"))
 }
 
-/// Identifies the caller. A user appears as `user/NAME` with a certificate, and as `user/NAME@HOST` with a session.
+/// Identifies the caller, by its name if it is a user.
 fn inviter() -> Inviter {
-    let caller = gate::caller().map(|caller| caller.entry.caller).unwrap_or_default();
-    match caller.strip_prefix("user/") {
-        Some(user) => {
-            let name = user.split_once('@').map_or(user, |(name, _)| name);
-            Inviter { user: Some(name.into()), token: None }
-        }
-        None => Inviter { user: None, token: gate::credential().map(Vec::from) },
+    match gate::caller().map(|caller| caller.identity) {
+        Some(Identity::User(name)) => Inviter { user: Some(name), token: None },
+        _ => Inviter { user: None, token: gate::credential().map(Vec::from) },
     }
 }
 

@@ -1,9 +1,11 @@
 //! A host of an orchestrator loses its volumes automatically only if nothing shows that it is running.
 
-use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::fleet::{Fleet, Purpose, user};
+use crate::{Caller, Identity};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionState, VolumeRef};
 use proto::{NodeId, ProcessNumber, RequestId, Span};
+use schema::roles::Role;
 use schema::{rpc, v1};
 
 /// Publishes `v` to a host, which claims it with `device` as its mapping and its ticket.
@@ -63,6 +65,23 @@ fn one_leader_must_miss_the_reports_for_a_whole_period() {
     assert!(!is_fenced_after(&mut fleet, 25));
     fleet.call(rpc::ReportHost, v1::ReportHostRequest { host: "b".into() }).expect("the name is valid");
     assert!(is_fenced_after(&mut fleet, 10));
+}
+
+#[test]
+fn a_report_counts_for_its_caller_through_any_metad() {
+    let token = |name: &str, metad: &str| {
+        let mut caller = Caller { identity: Identity::Token(name.into()), ..user(Role::Operator, None) };
+        caller.entry.caller = format!("token/{name}@{metad}");
+        Some(caller)
+    };
+    let mut fleet = published();
+    fleet.run(Span::secs(35));
+    fleet.caller = token("own", "m1");
+    fleet.call(rpc::ReportHost, v1::ReportHostRequest { host: "a".into() }).expect("the name is valid");
+    fleet.caller = token("own", "m2");
+    assert!(!is_fenced_after(&mut fleet, 1));
+    fleet.caller = token("other", "m1");
+    assert!(is_fenced_after(&mut fleet, 1), "another orchestrator may have a host with the same name");
 }
 
 #[test]
