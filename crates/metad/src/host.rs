@@ -3,7 +3,7 @@
 //! A metad needs a credential before it has a Raft id or can speak TLS. [`Host`] serves the local socket from
 //! the start, and runs the `Metad` as soon as there is a credential.
 
-use crate::access::gate::{METAD_PATH, TOKEN_PREFIX, admission};
+use crate::access::gate::{Account, METAD_PATH, admission};
 use crate::access::upstream::{Advertised, redirect_in};
 use crate::config::{Config, WEB_PORT};
 use crate::metrics;
@@ -209,17 +209,18 @@ fn socket_routes(local: &LocalRpc) -> axum::Router {
 async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Result<Response, Status> {
     let uid = request.extensions().get::<UdsConnectInfo>().and_then(|info| Some(info.peer_cred?.uid()));
     // The socket's mode is set only after it has been bound.
-    let account = match uid {
+    let user = match uid {
         Some(0) => "root".to_owned(),
         Some(uid) if uid == rustix::process::geteuid().as_raw() => format!("uid{uid}"),
         _ => return Err(Status::permission_denied("only root and metad's own user may use this socket")),
     };
     // The dashboard names the token for which it acts, which can only reduce the rights of this socket's client.
-    let token = request.headers().get(api::tokens::CALLER_HEADER).cloned();
-    let name = token.as_ref().map(|name| name.to_str().unwrap_or_default());
-    let account = name.map_or(account, |name| format!("{TOKEN_PREFIX}{name}"));
+    let account = match request.headers().get(api::tokens::CALLER_HEADER) {
+        Some(value) => Account::from_token_header(value.to_str().unwrap_or_default()),
+        None => Account::Local(user),
+    };
     let host = local.host_name();
-    if request.uri().path() == METAD_PATH && token.is_none() {
+    if request.uri().path() == METAD_PATH && account.is_local() {
         *request.uri_mut() = Uri::from_static("/blockd.v1.LocalService/Metad");
     }
     if request.uri().path().starts_with("/blockd.v1.LocalService/") {
@@ -229,7 +230,7 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
     let (head, body) = request.into_parts();
     let body = axum::body::to_bytes(body, api::MESSAGE_MAX).await.map_err(crate::rpc::internal)?;
     // Only the leader can tell whether a token is valid.
-    if token.is_none() || running.members.leadership.check().is_ok() {
+    if account.is_local() || running.members.leadership.check().is_ok() {
         let request = Request::from_parts(head.clone(), Body::from(body.clone()));
         let response =
             admission::serve_local((&account, &host), Some(running), &running.admin, request).await;

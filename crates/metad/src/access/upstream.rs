@@ -2,7 +2,7 @@
 //!
 //! A standby has no Raft state from which to learn the voters, so their addresses are kept in a file.
 
-use super::gate::CALLER_HEADER;
+use super::gate::{Account, CALLER_HEADER};
 use super::roster::{Roster, Standing};
 use crate::driver::Driver;
 use crate::raft::network::Transport;
@@ -184,9 +184,9 @@ impl Upstream {
     }
 
     /// Sends a request from the local socket to the leader, in the name of `account`.
-    pub async fn forward(&self, mut head: Parts, body: Bytes, account: &str) -> Result<Response, Status> {
+    pub async fn forward(&self, mut head: Parts, body: Bytes, account: &Account) -> Result<Response, Status> {
         head.extensions.clear();
-        head.headers.insert(CALLER_HEADER, account.parse().map_err(internal)?);
+        head.headers.insert(CALLER_HEADER, account.to_forwarded().parse().map_err(internal)?);
         self.call(|channel| {
             let body = tonic::body::Body::new(Body::from(body.clone()));
             let request = axum::http::Request::from_parts(head.clone(), body);

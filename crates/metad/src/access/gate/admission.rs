@@ -1,7 +1,7 @@
 //! Admits each call, forwards it to the leader, or refuses it.
 
 use crate::access::gate::{
-    CALLER_HEADER, METAD_PATH, Origin, Peer, PeerInfo, TOKEN_PREFIX, principal_of, revoked,
+    Account, CALLER_HEADER, METAD_PATH, Origin, Peer, PeerInfo, principal_of, revoked,
 };
 use crate::access::roster::Standing;
 use crate::access::upstream::Upstream;
@@ -20,7 +20,7 @@ use tonic::Status;
 
 /// Handles a request from the local socket on behalf of `account`. `running` is `None` until this metad is enrolled.
 pub async fn serve_local(
-    (account, host): (&str, &str),
+    (account, host): (&Account, &str),
     running: Option<&Running>,
     routes: &axum::Router,
     request: Request,
@@ -98,12 +98,14 @@ impl Gate {
                 origin.authorize()?;
             }
         }
-        let account =
-            request.headers().get(CALLER_HEADER).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let account = request
+            .headers()
+            .get(CALLER_HEADER)
+            .map(|value| Account::from_forwarded(&String::from_utf8_lossy(value.as_bytes())));
         let is_between_metads = path == METAD_PATH || action.starts_with("RaftService/");
         match (roster.standing(&peer.subject, peer.key), &peer.subject, account) {
             // Only the leader can tell whether a token is valid.
-            (_, Subject::Metad(_), Some(account)) if account.starts_with(TOKEN_PREFIX) && !is_leader => {
+            (_, Subject::Metad(_), Some(account)) if !account.is_local() && !is_leader => {
                 Err(api::error::not_leader(self.upstream.presumed_leader()))
             }
             (Standing::Good, Subject::Metad(id), Some(account)) => {

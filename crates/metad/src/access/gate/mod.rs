@@ -3,7 +3,10 @@
 //! The decision depends only on the client's certificate or token and on the request's path, and is made before the
 //! body is read. [`schema::calls`] has the rules. The leader's service checks the objects that a request names.
 
+mod account;
 pub(crate) mod admission;
+
+pub use account::Account;
 
 use super::refuse;
 use super::roster::{Roster, Standing};
@@ -11,7 +14,7 @@ use crate::audit::recorder::Recorder;
 use crate::driver::Driver;
 use crate::rpc::convert::refused;
 use api::pki::{Certificate, Subject};
-use api::tokens::{LOGIN_PREFIX, STALE_HEADER};
+use api::tokens::STALE_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
 use cluster::{Caller, Identity};
@@ -29,9 +32,6 @@ use tower::ServiceExt;
 pub const CALLER_HEADER: &str = "blockd-caller";
 /// The path of the call that every metad answers by itself.
 pub const METAD_PATH: &str = "/blockd.v1.ClusterService/Metad";
-
-/// The start of an account that stands for an API token. The token's name follows.
-pub const TOKEN_PREFIX: &str = "token/";
 
 /// A client that has presented a certificate of the cluster.
 #[derive(Debug)]
@@ -80,29 +80,34 @@ impl Origin {
     }
 
     /// Makes `account` on `host` the caller. An account that stands for a token has only the token's rights.
-    fn act_for(&mut self, account: &str, host: &str, roster: &Roster) -> Result<(), Status> {
-        if let Some(text) =
-            account.strip_prefix(TOKEN_PREFIX).and_then(|name| name.strip_prefix(LOGIN_PREFIX))
-        {
-            let mut stamp = [0; 32];
-            hex::decode_to_slice(text, &mut stamp).map_err(|_| invalid_token())?;
-            let (name, rights) = roster.login(&stamp).ok_or_else(invalid_token)?;
-            self.caller.entry.caller = format!("user/{name}@{host}");
-            self.caller.identity = Identity::User(name.to_owned());
-            self.token = Some(stamp);
-            self.caller.principal = Principal::Holder(rights);
-            return Ok(());
-        }
-        self.caller.entry.caller = format!("{account}@{host}");
-        if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
-            let token =
-                roster.access.api_tokens().get(name).filter(|token| token.is_current(platform::wall_ms()));
-            let token = token.ok_or_else(invalid_token)?;
-            self.caller.identity = Identity::Token(name.to_owned());
-            self.token = Some(token.hash.as_slice().try_into().map_err(|_| invalid_token())?);
-            self.caller.principal = Principal::Holder(token.rights.clone());
+    fn act_for(&mut self, account: &Account, host: &str, roster: &Roster) -> Result<(), Status> {
+        match account {
+            Account::Local(name) => self.caller.entry.caller = format!("{name}@{host}"),
+            Account::Token(name) => {
+                // The record of a denial names the token too.
+                self.identify(Identity::Token(name.clone()), host);
+                let token = roster
+                    .access
+                    .api_tokens()
+                    .get(name)
+                    .filter(|token| token.is_current(platform::wall_ms()));
+                let token = token.ok_or_else(invalid_token)?;
+                self.token = Some(token.hash.as_slice().try_into().map_err(|_| invalid_token())?);
+                self.caller.principal = Principal::Holder(token.rights.clone());
+            }
+            Account::Login(stamp) => {
+                let (name, rights) = roster.login(stamp).ok_or_else(invalid_token)?;
+                self.identify(Identity::User(name.clone()), host);
+                self.token = Some(*stamp);
+                self.caller.principal = Principal::Holder(rights);
+            }
         }
         Ok(())
+    }
+
+    fn identify(&mut self, identity: Identity, host: &str) {
+        self.caller.entry.caller = format!("{identity}@{host}");
+        self.caller.identity = identity;
     }
 
     /// Fails unless the schema allows the call.
