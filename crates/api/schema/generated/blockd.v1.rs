@@ -4704,6 +4704,12 @@ pub struct User {
     /// The names of the user's API tokens.
     #[prost(string, repeated, tag = "6")]
     pub tokens: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The role without its project, such as `operator`.
+    #[prost(string, tag = "7")]
+    pub base_role: ::prost::alloc::string::String,
+    /// The project to which the user is confined, if any.
+    #[prost(string, optional, tag = "8")]
+    pub project: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for User {
     const NAME: &'static str = "User";

@@ -6,6 +6,7 @@ use client::control::{Control, Rpc, request_id};
 use errors::{ErrorCode, Failure, exit};
 use proto::names::project_of;
 use schema::claim::{ACCESS, ANY_FILE_SYSTEM, BLOCK, CONTENTS, NAME, NAMESPACE};
+use schema::roles::{Rights, Role};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -43,15 +44,18 @@ fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
 /// Also fails if the caller is not an administrator of the cluster, and so could not grant the volume.
 pub async fn check_driver(control: &Control, user: &str, volume: Option<&str>) -> Result<()> {
     let users = control.call(v1::ListUsersRequest::default(), Rpc::list_users).await?.users;
-    let role = users.iter().find(|known| known.name == user).map_or("", |known| known.role.as_str());
-    match (role.strip_prefix("provisioner:"), volume) {
+    let rights =
+        users.iter().find(|known| known.name == user).and_then(|known| known.role.parse::<Rights>().ok());
+    let Some(Rights { role: Role::Provisioner, project }) = rights else {
+        return Err(Failure::usage(
+            format!("there is no user {user} with the role provisioner"),
+            "name the user of the Kubernetes driver; see blockctl user list",
+        ));
+    };
+    match (project.as_deref(), volume) {
         (Some(project), Some(volume)) if project_of(volume) != Some(project) => Err(Failure::usage(
             format!("user {user} is confined to project {project}, so it cannot use volume {volume}"),
             format!("give the volume a name that begins with {project}/"),
-        )),
-        (None, _) if role != "provisioner" => Err(Failure::usage(
-            format!("there is no user {user} with the role provisioner"),
-            "name the user of the Kubernetes driver; see blockctl user list",
         )),
         _ => Ok(()),
     }

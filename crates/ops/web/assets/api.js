@@ -34,10 +34,10 @@ export const state = {
 };
 
 // The roles only decide what the pages offer. The server checks every request.
-export const isAdmin = () => state.login?.role === 'admin';
+export const isAdmin = () => state.login?.base_role === 'admin' && !state.login.project;
 /** Returns the project to which the user is confined, or undefined. */
-export const ownProject = () => state.login?.role.split(':')[1];
-export const isProjectAdmin = () => state.login.role.startsWith('admin:');
+export const ownProject = () => state.login?.project;
+export const isProjectAdmin = () => state.login.base_role === 'admin' && Boolean(state.login.project);
 
 /** Returns a value that changes when rarely changing data should be fetched again. */
 const revision = () => [state.overview?.cluster?.last_event, state.changeCount, Math.floor(Date.now() / 20000)].join();

@@ -56,6 +56,8 @@ declare global {
   interface Login {
     name: string | null;
     role: string | null;
+    base_role?: 'admin' | 'operator' | 'viewer';
+    project?: string;
     may_change: boolean;
     method?: 'token' | 'password' | 'oidc';
     oidc?: boolean;

@@ -142,6 +142,8 @@ impl Issuer {
         let users = roster.access.users().iter().map(|(name, user)| v1::User {
             name: name.clone(),
             role: user.role.to_string(),
+            base_role: user.role.role.as_str().into(),
+            project: user.role.project.clone(),
             expires_ms: user.expires_ms,
             outdated: user.key != NO_KEY && user.issuer != newest,
             login: i32::from(match roster.access.login_method(name) {

@@ -20,8 +20,7 @@ const LOGINS = {
   oidc: 'Single sign-on',
 };
 
-async function roleFields(current = 'viewer') {
-  const [role, project = ''] = current.split(':');
+async function roleFields(role = 'viewer', project = '') {
   const { projects } = await get('/projects');
   // The present values are always among the options, so that saving never widens a role unasked.
   const scopes = new Set(['', ...projects.map(({ name }) => name), project]);
@@ -72,7 +71,7 @@ const addUser = task(async (users) => ({
 }));
 
 /** @param {Api.User} user */
-const hasPassword = ({ login }) => Boolean(login?.startsWith('password'));
+const hasPassword = ({ login }) => login === 'password' || login === 'password-and-totp';
 
 /** @type {Task<[Api.User]>} */
 const inviteAgain = task((user) => ({
@@ -86,10 +85,10 @@ const inviteAgain = task((user) => ({
 }));
 
 /** @type {Task<[Api.User]>} */
-const changeRole = task(async ({ name, role }) => ({
+const changeRole = task(async ({ name, base_role: role, project }) => ({
   title: `Change the role of ${name}`,
   text: 'Tokens of the user that exceed the new role are revoked.',
-  fields: await roleFields(role),
+  fields: await roleFields(role, project ?? ''),
   submit: 'Save',
   run: (values) =>
     request('PATCH', '/users/{name}', { name, role: roleOf(values) }).then(
@@ -156,7 +155,7 @@ const IDENTITY = { title: 'Name', class: 'fill', cell: ({ name, role }) => [h('s
 function userActions(user) {
   // Each of these actions would lock the administrator out.
   if (state.login.method !== 'token' && user.name === state.login.name) return muted('You');
-  const isPerson = user.login !== 'oidc' && user.role.split(':')[0] in ROLES;
+  const isPerson = user.login !== 'oidc' && user.base_role in ROLES;
   return [
     isPerson && action('Role', () => changeRole(user), 'small'),
     isPerson && action(hasPassword(user) ? 'Reset login' : 'Invite', () => inviteAgain(user), 'small'),

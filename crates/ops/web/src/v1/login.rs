@@ -30,8 +30,14 @@ const FLOW_COOKIE: &str = "-oidc";
 pub struct Login {
     /// The name of the user or token. Null if the caller is not authenticated.
     name: Option<String>,
-    /// Its role.
+    /// Its role, as `ROLE` or `ROLE:PROJECT`.
     role: Option<String>,
+    /// The role without its project.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    base_role: Option<&'static str>,
+    /// The project to which the caller is confined.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    project: Option<String>,
     /// Whether the caller may change the cluster.
     may_change: bool,
     /// The credential with which the session was opened.
@@ -45,10 +51,13 @@ pub struct Login {
 impl From<Caller> for Login {
     fn from(Caller { token, session, .. }: Caller) -> Login {
         let may_change = token.is_among(schema::roles::Callers::OPERATORS);
+        let rights = token.rights();
         let name = if token.is_login() { token.user } else { token.name };
         Login {
             name: Some(name),
             role: Some(token.role),
+            base_role: rights.as_ref().map(|rights| rights.role.as_str()),
+            project: rights.and_then(|rights| rights.project),
             may_change,
             method: session.map(|session| session.proof),
             oidc: None,

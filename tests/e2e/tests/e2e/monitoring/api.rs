@@ -113,6 +113,8 @@ fn check_refusals(admin: &Https, reader: &Https) -> Result<()> {
     ensure!(page.header("content-security-policy")?.contains("frame-ancestors 'none'"));
     ensure!(anonymous.get("/ca.pem")?.expect(200)?.body.starts_with("-----BEGIN CERTIFICATE-----"));
     ensure!(read(&anonymous, "/session")? == json!({"name": null, "role": null, "may_change": false}));
+    let session = read(admin, "/session")?;
+    ensure!(session["base_role"] == "admin" && session["project"].is_null(), "{session}");
     refused(anonymous.get("/metrics")?, 401, "E2610")?;
     refused(admin.with_token(Some(&api::pki::generate_api_token())).get("/api/v1/volumes")?, 401, "E2610")?;
     refused(post(reader, "/volumes", json!({"name": "v", "size_bytes": MIB}))?, 403, "E2611")?;

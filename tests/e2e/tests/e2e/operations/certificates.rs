@@ -45,6 +45,7 @@ fn users_survive_a_rotation_only_if_they_were_prepared() -> Result<()> {
     cluster.ctl("user create vm --role nbd --output vm")?;
     assert_eq!(cluster.path("ann/client-key.pem").metadata()?.permissions().mode() & 0o777, 0o600);
     assert_eq!(cluster.json("user list")?.strings("users", "role")?, ["admin", "admin", "nbd"]);
+    assert_eq!(cluster.json("user list")?.strings("users", "base_role")?, ["admin", "admin", "nbd"]);
     cluster.refused("user create ann --output other", "E1008")?;
     std::fs::copy(cluster.path("ann/blockctl.toml"), cluster.path("vm/blockctl.toml"))?;
     as_user(&cluster, "vm", "volume list").outcome()?.error_code("E2101")?;
