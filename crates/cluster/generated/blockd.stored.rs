@@ -3855,194 +3855,6 @@ impl ::prost::Name for BackupSlot {
         "/blockd.stored.BackupSlot".into()
     }
 }
-/// The `JobRow.work` of a procedure. `JobRow.kind` says which procedure it is.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ProcedureJob {
-    /// The drive that a replacement drains and removes.
-    #[prost(message, optional, tag = "1")]
-    pub drive: ::core::option::Option<::proto::DriveId>,
-    /// A random number, so that no user's volume has the name of a scratch volume.
-    #[prost(fixed64, required, tag = "2")]
-    pub nonce: u64,
-    /// The ID of the request that has started it. May be empty.
-    #[prost(bytes = "vec", required, tag = "3")]
-    pub request: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for ProcedureJob {
-    const NAME: &'static str = "ProcedureJob";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ProcedureJob".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ProcedureJob".into()
-    }
-}
-/// The `JobRow.checkpoint` of a procedure.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ProcedureProgress {
-    /// The nodes to stop.
-    #[prost(message, repeated, tag = "1")]
-    pub targets: ::prost::alloc::vec::Vec<ProcedureTarget>,
-    /// In a fire drill, the index of the current target.
-    #[prost(uint32, required, tag = "2")]
-    pub round: u32,
-    /// The current step.
-    #[prost(enumeration = "::schema::rows::ProcedureStage", required, tag = "3")]
-    pub stage: i32,
-    /// The number of volumes that were not healthy before the stop. The resync does not wait for that many.
-    #[prost(uint32, required, tag = "4")]
-    pub unhealthy_before: u32,
-    /// The results so far, as sentences. Lines are only appended.
-    #[prost(string, repeated, tag = "5")]
-    pub report: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ProcedureProgress {
-    const NAME: &'static str = "ProcedureProgress";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ProcedureProgress".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ProcedureProgress".into()
-    }
-}
-/// A node that a procedure stops.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ProcedureTarget {
-    /// The node's ID.
-    #[prost(uint32, required, tag = "1")]
-    pub node: u32,
-    /// Its name when the procedure began.
-    #[prost(string, required, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The node had no maintenance when the procedure began, and the procedure has yet to start its own.
-    #[prost(bool, required, tag = "3")]
-    pub wants_maintenance: bool,
-    /// Its blockd process when the procedure began, or when it last stopped a node.
-    #[prost(uint64, required, tag = "4")]
-    pub process: u64,
-    /// The node's monotonic clock at that time, in milliseconds.
-    #[prost(uint64, required, tag = "5")]
-    pub clock_ms: u64,
-    /// The number of drives that this process served.
-    #[prost(uint64, required, tag = "6")]
-    pub drives: u64,
-    /// In a fire drill, the ID of the other node that runs the load.
-    #[prost(uint32, required, tag = "7")]
-    pub writer: u32,
-    /// The number of acknowledged writes of that load.
-    #[prost(uint64, required, tag = "8")]
-    pub writes: u64,
-    /// Their highest latency, in milliseconds.
-    #[prost(uint64, required, tag = "9")]
-    pub pause_ms: u64,
-    /// Whether all of them were found, and all replicas were equal.
-    #[prost(bool, required, tag = "10")]
-    pub verified: bool,
-    /// When the procedure's own maintenance began. As on Proxmox VE, this time identifies a maintenance.
-    #[prost(uint64, optional, tag = "11")]
-    pub maintenance_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ProcedureTarget {
-    const NAME: &'static str = "ProcedureTarget";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ProcedureTarget".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ProcedureTarget".into()
-    }
-}
-/// Starts a procedure. It is refused while another one stops nodes too, or replaces the same drive.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ProcedureStart {
-    #[prost(enumeration = "::schema::v1::JobKind", required, tag = "1")]
-    pub kind: i32,
-    /// The object that it works on, such as `node pve3`.
-    #[prost(string, required, tag = "2")]
-    pub target: ::prost::alloc::string::String,
-    #[prost(message, required, tag = "3")]
-    pub work: ProcedureJob,
-    #[prost(message, required, tag = "4")]
-    pub progress: ProcedureProgress,
-}
-impl ::prost::Name for ProcedureStart {
-    const NAME: &'static str = "ProcedureStart";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ProcedureStart".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ProcedureStart".into()
-    }
-}
-/// Stores the progress or the end of a procedure. It is refused if the job has changed since `job.version`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ProcedureStep {
-    #[prost(message, required, tag = "1")]
-    pub job: ::schema::rows::JobRow,
-    #[prost(message, optional, tag = "2")]
-    pub event: ::core::option::Option<::schema::rows::NewEvent>,
-}
-impl ::prost::Name for ProcedureStep {
-    const NAME: &'static str = "ProcedureStep";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ProcedureStep".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ProcedureStep".into()
-    }
-}
-/// Replaces the wrapped form of existing keys. It ignores keys that have been destroyed meanwhile.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct KeysRewrap {
-    #[prost(message, repeated, tag = "1")]
-    pub keys: ::prost::alloc::vec::Vec<::proto::keys::WrappedKey>,
-}
-impl ::prost::Name for KeysRewrap {
-    const NAME: &'static str = "KeysRewrap";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.KeysRewrap".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.KeysRewrap".into()
-    }
-}
-/// Adds keys, or replaces their wrapped form.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct KeysImport {
-    #[prost(message, repeated, tag = "1")]
-    pub keys: ::prost::alloc::vec::Vec<::proto::keys::WrappedKey>,
-}
-impl ::prost::Name for KeysImport {
-    const NAME: &'static str = "KeysImport";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.KeysImport".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.KeysImport".into()
-    }
-}
-/// Destroys a key that nothing uses.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct KeyErase {
-    #[prost(message, required, tag = "1")]
-    pub key: ::proto::keys::DataKeyId,
-}
-impl ::prost::Name for KeyErase {
-    const NAME: &'static str = "KeyErase";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.KeyErase".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.KeyErase".into()
-    }
-}
 /// The class, the properties and the labels of one volume.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeConfig {
@@ -4192,6 +4004,652 @@ impl ::prost::Name for VolumeExpire {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.VolumeExpire".into()
+    }
+}
+/// Creates a volume or a clone, and opens the maintenance session that creates its replica records. The proposer has
+/// resolved the defaults of its class and its project. The result is a `v1.VolumeCreated`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeCreate {
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// A clone takes only the size from this, and has the chunk size of its parent.
+    #[prost(message, required, tag = "2")]
+    pub geometry: ::proto::Geometry,
+    #[prost(message, required, tag = "3")]
+    pub class: Class,
+    #[prost(message, required, tag = "4")]
+    pub plan: crate::core::placement::plan::Plan,
+    /// For a clone, the snapshot from which it reads its unwritten blocks.
+    #[prost(message, optional, tag = "5")]
+    pub parent: ::core::option::Option<ViewId>,
+    /// The drives that may hold its replicas. Unset for the parent's placement, or else the default one.
+    #[prost(message, optional, tag = "6")]
+    pub placement: ::core::option::Option<::schema::rows::Placement>,
+    /// Its properties and labels, without the expiry.
+    #[prost(message, required, tag = "7")]
+    pub config: VolumeConfig,
+    /// Its lifetime in milliseconds.
+    #[prost(uint64, optional, tag = "8")]
+    pub expires_after_ms: ::core::option::Option<u64>,
+    /// The name of the snapshot policy to attach.
+    #[prost(string, optional, tag = "9")]
+    pub policy: ::core::option::Option<::prost::alloc::string::String>,
+    /// Its data key, if it is encrypted.
+    #[prost(message, optional, tag = "10")]
+    pub key: ::core::option::Option<::proto::keys::WrappedKey>,
+}
+impl ::prost::Name for VolumeCreate {
+    const NAME: &'static str = "VolumeCreate";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeCreate".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeCreate".into()
+    }
+}
+/// Changes the replication settings of all branches of a volume, together with its properties and labels.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeSet {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub change: ClassChange,
+    #[prost(message, repeated, tag = "3")]
+    pub edits: ::prost::alloc::vec::Vec<PropertyEdit>,
+    /// The labels to add or replace.
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The keys of the labels to remove.
+    #[prost(message, required, tag = "5")]
+    pub remove_labels: ::proto::SortedSet<String>,
+    /// The tag of the job to which the volume belongs from now on. An empty text removes the tag.
+    #[prost(string, optional, tag = "6")]
+    pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for VolumeSet {
+    const NAME: &'static str = "VolumeSet";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeSet".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeSet".into()
+    }
+}
+/// Renames a volume.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeRename {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(string, required, tag = "2")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, required, tag = "3")]
+    pub to: ::prost::alloc::string::String,
+}
+impl ::prost::Name for VolumeRename {
+    const NAME: &'static str = "VolumeRename";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeRename".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeRename".into()
+    }
+}
+/// Grows a volume. `plan` places the added chunks.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeResize {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(uint64, required, tag = "2")]
+    pub from: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub to: u64,
+    #[prost(message, required, tag = "4")]
+    pub plan: crate::core::placement::plan::Plan,
+}
+impl ::prost::Name for VolumeResize {
+    const NAME: &'static str = "VolumeResize";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeResize".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeResize".into()
+    }
+}
+/// Starts a job that shrinks a volume.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeShrink {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// The volume's branch as the proposer saw it.
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+    #[prost(uint64, required, tag = "3")]
+    pub from: u64,
+    #[prost(uint64, required, tag = "4")]
+    pub to: u64,
+    #[prost(bool, required, tag = "5")]
+    pub discard: bool,
+}
+impl ::prost::Name for VolumeShrink {
+    const NAME: &'static str = "VolumeShrink";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeShrink".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeShrink".into()
+    }
+}
+/// Completes a shrink job. If `written` is set, the session found data beyond the new size, up to that offset, and the
+/// job fails.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Shrunk {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub epoch: ::proto::Epoch,
+    #[prost(message, required, tag = "3")]
+    pub job: ::proto::JobId,
+    #[prost(uint64, optional, tag = "4")]
+    pub written: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Shrunk {
+    const NAME: &'static str = "Shrunk";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Shrunk".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Shrunk".into()
+    }
+}
+/// Raises a branch's automatic number of copies to what the nodes can hold.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct CopiesRaise {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+}
+impl ::prost::Name for CopiesRaise {
+    const NAME: &'static str = "CopiesRaise";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.CopiesRaise".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.CopiesRaise".into()
+    }
+}
+/// Allows the next sessions of these branches of a volume to open even if unflushed writes were lost in a power failure.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LossAccept {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(string, required, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub branches: ::prost::alloc::vec::Vec<::proto::BranchId>,
+}
+impl ::prost::Name for LossAccept {
+    const NAME: &'static str = "LossAccept";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.LossAccept".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.LossAccept".into()
+    }
+}
+/// Deletes a volume immediately, bypassing the trash.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeDelete {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// Delete the volume even if a guest is attached.
+    #[prost(string, optional, tag = "2")]
+    pub force: ::core::option::Option<::prost::alloc::string::String>,
+    /// Also delete its snapshots. Protected snapshots still prevent the deletion.
+    #[prost(bool, required, tag = "3")]
+    pub with_snapshots: bool,
+}
+impl ::prost::Name for VolumeDelete {
+    const NAME: &'static str = "VolumeDelete";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeDelete".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeDelete".into()
+    }
+}
+/// Takes the snapshot that a clone or rollback needs first. With a name it is a safety snapshot, and otherwise hidden.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ForkPoint {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+    /// The head generation that the proposer saw. It prevents a delayed duplicate from taking a second snapshot.
+    #[prost(message, required, tag = "3")]
+    pub generation: ::proto::Generation,
+    #[prost(message, required, tag = "4")]
+    pub id: ::proto::SnapshotId,
+    #[prost(string, optional, tag = "5")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ForkPoint {
+    const NAME: &'static str = "ForkPoint";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ForkPoint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ForkPoint".into()
+    }
+}
+/// Removes a hidden snapshot that no clone was created from.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ForkPointDrop {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub generation: ::proto::Generation,
+}
+impl ::prost::Name for ForkPointDrop {
+    const NAME: &'static str = "ForkPointDrop";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ForkPointDrop".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ForkPointDrop".into()
+    }
+}
+/// Points the volume at a new branch that is a clone of its snapshot `(branch, generation)`. The old branch remains as
+/// long as it holds snapshots.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rollback {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// The volume's branch as the proposer saw it.
+    #[prost(message, required, tag = "2")]
+    pub current_branch: ::proto::BranchId,
+    #[prost(message, required, tag = "3")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "4")]
+    pub generation: ::proto::Generation,
+    #[prost(message, required, tag = "5")]
+    pub plan: crate::core::placement::plan::Plan,
+    /// The safety snapshot of the current branch. The rollback is refused if a session was opened after that snapshot,
+    /// because the snapshot could then lack writes.
+    #[prost(message, optional, tag = "6")]
+    pub safety: ::core::option::Option<::proto::Generation>,
+}
+impl ::prost::Name for Rollback {
+    const NAME: &'static str = "Rollback";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Rollback".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Rollback".into()
+    }
+}
+/// Starts a job that makes a clone independent of its parent.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Flatten {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// The volume's branch as the proposer saw it.
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+}
+impl ::prost::Name for Flatten {
+    const NAME: &'static str = "Flatten";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Flatten".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Flatten".into()
+    }
+}
+/// Completes a flatten or consolidation: the session has verified that no retained view needs the parent.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct DetachParent {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub epoch: ::proto::Epoch,
+    #[prost(message, required, tag = "3")]
+    pub job: ::proto::JobId,
+}
+impl ::prost::Name for DetachParent {
+    const NAME: &'static str = "DetachParent";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DetachParent".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DetachParent".into()
+    }
+}
+/// Moves a volume to the trash.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeTrash {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// Delete the volume even if a guest is attached.
+    #[prost(string, optional, tag = "2")]
+    pub force: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(bool, required, tag = "3")]
+    pub with_snapshots: bool,
+    /// Allow clones to exist. The volume stays in the trash until they are gone.
+    #[prost(bool, required, tag = "4")]
+    pub allow_clones: bool,
+}
+impl ::prost::Name for VolumeTrash {
+    const NAME: &'static str = "VolumeTrash";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeTrash".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeTrash".into()
+    }
+}
+/// The result of moving a volume to the trash.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeTrashed {
+    /// The volume is retained until this time.
+    #[prost(uint64, required, tag = "1")]
+    pub until_ms: u64,
+}
+impl ::prost::Name for VolumeTrashed {
+    const NAME: &'static str = "VolumeTrashed";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeTrashed".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeTrashed".into()
+    }
+}
+/// Restores a volume from the trash under the given name.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeRestore {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(string, required, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for VolumeRestore {
+    const NAME: &'static str = "VolumeRestore";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeRestore".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeRestore".into()
+    }
+}
+/// Erases a volume from the trash. `early` allows that before its retention has expired.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct VolumePurge {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(bool, required, tag = "2")]
+    pub early: bool,
+}
+impl ::prost::Name for VolumePurge {
+    const NAME: &'static str = "VolumePurge";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumePurge".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumePurge".into()
+    }
+}
+/// Erases a volume from the trash because a guest's write needs space on `drive`. It has no effect unless the volume's
+/// latest deletion is the one at the log index `trashed`.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct TrashEvict {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub trashed: ::proto::LogIndex,
+    #[prost(message, required, tag = "3")]
+    pub drive: ::proto::DriveId,
+}
+impl ::prost::Name for TrashEvict {
+    const NAME: &'static str = "TrashEvict";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.TrashEvict".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.TrashEvict".into()
+    }
+}
+/// The `JobRow.work` of a procedure. `JobRow.kind` says which procedure it is.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ProcedureJob {
+    /// The drive that a replacement drains and removes.
+    #[prost(message, optional, tag = "1")]
+    pub drive: ::core::option::Option<::proto::DriveId>,
+    /// A random number, so that the names of its scratch volumes are unlikely to be taken.
+    #[prost(fixed64, required, tag = "2")]
+    pub nonce: u64,
+    /// The ID of the request that has started it. May be empty.
+    #[prost(bytes = "vec", required, tag = "3")]
+    pub request: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ProcedureJob {
+    const NAME: &'static str = "ProcedureJob";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ProcedureJob".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ProcedureJob".into()
+    }
+}
+/// The `JobRow.checkpoint` of a procedure.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProcedureProgress {
+    /// The nodes to stop.
+    #[prost(message, repeated, tag = "1")]
+    pub targets: ::prost::alloc::vec::Vec<ProcedureTarget>,
+    /// In a fire drill, the index of the current target.
+    #[prost(uint32, required, tag = "2")]
+    pub round: u32,
+    /// The current step.
+    #[prost(enumeration = "::schema::rows::ProcedureStage", required, tag = "3")]
+    pub stage: i32,
+    /// The number of volumes that were not healthy before the stop. The resync does not wait for that many.
+    #[prost(uint32, required, tag = "4")]
+    pub unhealthy_before: u32,
+    /// The results so far, as sentences. Lines are only appended.
+    #[prost(string, repeated, tag = "5")]
+    pub report: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volume that a fire drill has created for its current round.
+    #[prost(message, optional, tag = "6")]
+    pub scratch: ::core::option::Option<::proto::VolumeId>,
+}
+impl ::prost::Name for ProcedureProgress {
+    const NAME: &'static str = "ProcedureProgress";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ProcedureProgress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ProcedureProgress".into()
+    }
+}
+/// A node that a procedure stops.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ProcedureTarget {
+    /// The node's ID.
+    #[prost(uint32, required, tag = "1")]
+    pub node: u32,
+    /// Its name when the procedure began.
+    #[prost(string, required, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The node had no maintenance when the procedure began, and the procedure has yet to start its own.
+    #[prost(bool, required, tag = "3")]
+    pub wants_maintenance: bool,
+    /// Its blockd process when the procedure began, or when it last stopped a node.
+    #[prost(uint64, required, tag = "4")]
+    pub process: u64,
+    /// The node's monotonic clock at that time, in milliseconds.
+    #[prost(uint64, required, tag = "5")]
+    pub clock_ms: u64,
+    /// The number of drives that this process served.
+    #[prost(uint64, required, tag = "6")]
+    pub drives: u64,
+    /// In a fire drill, the ID of the other node that runs the load.
+    #[prost(uint32, required, tag = "7")]
+    pub writer: u32,
+    /// The number of acknowledged writes of that load.
+    #[prost(uint64, required, tag = "8")]
+    pub writes: u64,
+    /// Their highest latency, in milliseconds.
+    #[prost(uint64, required, tag = "9")]
+    pub pause_ms: u64,
+    /// Whether all of them were found, and all replicas were equal.
+    #[prost(bool, required, tag = "10")]
+    pub verified: bool,
+    /// When the procedure's own maintenance began. As on Proxmox VE, this time identifies a maintenance.
+    #[prost(uint64, optional, tag = "11")]
+    pub maintenance_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ProcedureTarget {
+    const NAME: &'static str = "ProcedureTarget";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ProcedureTarget".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ProcedureTarget".into()
+    }
+}
+/// Starts a procedure. It is refused while another one stops nodes too, or replaces the same drive.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProcedureStart {
+    #[prost(enumeration = "::schema::v1::JobKind", required, tag = "1")]
+    pub kind: i32,
+    /// The object that it works on, such as `node pve3`.
+    #[prost(string, required, tag = "2")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(message, required, tag = "3")]
+    pub work: ProcedureJob,
+    #[prost(message, required, tag = "4")]
+    pub progress: ProcedureProgress,
+}
+impl ::prost::Name for ProcedureStart {
+    const NAME: &'static str = "ProcedureStart";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ProcedureStart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ProcedureStart".into()
+    }
+}
+/// Creates a fire drill's scratch volume, puts it on hold, and records its ID in the job. It is refused if the job has
+/// changed since `job.version`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct ScratchCreate {
+    #[prost(message, required, tag = "1")]
+    pub job: ::schema::rows::JobRow,
+    #[prost(message, required, tag = "2")]
+    pub volume: VolumeCreate,
+    /// The ticket of the hold.
+    #[prost(fixed64, required, tag = "3")]
+    pub ticket: u64,
+}
+impl ::prost::Name for ScratchCreate {
+    const NAME: &'static str = "ScratchCreate";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ScratchCreate".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ScratchCreate".into()
+    }
+}
+/// Stores the progress or the end of a procedure. It is refused if the job has changed since `job.version`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProcedureStep {
+    #[prost(message, required, tag = "1")]
+    pub job: ::schema::rows::JobRow,
+    #[prost(message, optional, tag = "2")]
+    pub event: ::core::option::Option<::schema::rows::NewEvent>,
+}
+impl ::prost::Name for ProcedureStep {
+    const NAME: &'static str = "ProcedureStep";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ProcedureStep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ProcedureStep".into()
+    }
+}
+/// Replaces the wrapped form of existing keys. It ignores keys that have been destroyed meanwhile.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeysRewrap {
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::proto::keys::WrappedKey>,
+}
+impl ::prost::Name for KeysRewrap {
+    const NAME: &'static str = "KeysRewrap";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.KeysRewrap".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.KeysRewrap".into()
+    }
+}
+/// Adds keys, or replaces their wrapped form.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeysImport {
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::proto::keys::WrappedKey>,
+}
+impl ::prost::Name for KeysImport {
+    const NAME: &'static str = "KeysImport";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.KeysImport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.KeysImport".into()
+    }
+}
+/// Destroys a key that nothing uses.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct KeyErase {
+    #[prost(message, required, tag = "1")]
+    pub key: ::proto::keys::DataKeyId,
+}
+impl ::prost::Name for KeyErase {
+    const NAME: &'static str = "KeyErase";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.KeyErase".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.KeyErase".into()
     }
 }
 /// The hosts that may use a volume.
@@ -4867,438 +5325,6 @@ impl ::prost::Name for StartLifecycle {
         "/blockd.stored.StartLifecycle".into()
     }
 }
-/// Creates a volume or a clone, and opens the maintenance session that creates its replica records. The proposer has
-/// resolved the defaults of its class and its project. The result is a `v1.VolumeCreated`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeCreate {
-    #[prost(string, required, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// A clone takes only the size from this, and has the chunk size of its parent.
-    #[prost(message, required, tag = "2")]
-    pub geometry: ::proto::Geometry,
-    #[prost(message, required, tag = "3")]
-    pub class: Class,
-    #[prost(message, required, tag = "4")]
-    pub plan: crate::core::placement::plan::Plan,
-    /// For a clone, the snapshot from which it reads its unwritten blocks.
-    #[prost(message, optional, tag = "5")]
-    pub parent: ::core::option::Option<ViewId>,
-    /// The drives that may hold its replicas. Unset for the parent's placement, or else the default one.
-    #[prost(message, optional, tag = "6")]
-    pub placement: ::core::option::Option<::schema::rows::Placement>,
-    /// Its properties and labels, without the expiry.
-    #[prost(message, required, tag = "7")]
-    pub config: VolumeConfig,
-    /// Its lifetime in milliseconds.
-    #[prost(uint64, optional, tag = "8")]
-    pub expires_after_ms: ::core::option::Option<u64>,
-    /// The name of the snapshot policy to attach.
-    #[prost(string, optional, tag = "9")]
-    pub policy: ::core::option::Option<::prost::alloc::string::String>,
-    /// Its data key, if it is encrypted.
-    #[prost(message, optional, tag = "10")]
-    pub key: ::core::option::Option<::proto::keys::WrappedKey>,
-}
-impl ::prost::Name for VolumeCreate {
-    const NAME: &'static str = "VolumeCreate";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeCreate".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeCreate".into()
-    }
-}
-/// Changes the replication settings of all branches of a volume, together with its properties and labels.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeSet {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub change: ClassChange,
-    #[prost(message, repeated, tag = "3")]
-    pub edits: ::prost::alloc::vec::Vec<PropertyEdit>,
-    /// The labels to add or replace.
-    #[prost(btree_map = "string, string", tag = "4")]
-    pub labels: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The keys of the labels to remove.
-    #[prost(message, required, tag = "5")]
-    pub remove_labels: ::proto::SortedSet<String>,
-    /// The tag of the job to which the volume belongs from now on. An empty text removes the tag.
-    #[prost(string, optional, tag = "6")]
-    pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for VolumeSet {
-    const NAME: &'static str = "VolumeSet";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeSet".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeSet".into()
-    }
-}
-/// Renames a volume.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeRename {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(string, required, tag = "2")]
-    pub from: ::prost::alloc::string::String,
-    #[prost(string, required, tag = "3")]
-    pub to: ::prost::alloc::string::String,
-}
-impl ::prost::Name for VolumeRename {
-    const NAME: &'static str = "VolumeRename";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeRename".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeRename".into()
-    }
-}
-/// Grows a volume. `plan` places the added chunks.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VolumeResize {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(uint64, required, tag = "2")]
-    pub from: u64,
-    #[prost(uint64, required, tag = "3")]
-    pub to: u64,
-    #[prost(message, required, tag = "4")]
-    pub plan: crate::core::placement::plan::Plan,
-}
-impl ::prost::Name for VolumeResize {
-    const NAME: &'static str = "VolumeResize";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeResize".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeResize".into()
-    }
-}
-/// Starts a job that shrinks a volume.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeShrink {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// The volume's branch as the proposer saw it.
-    #[prost(message, required, tag = "2")]
-    pub branch: ::proto::BranchId,
-    #[prost(uint64, required, tag = "3")]
-    pub from: u64,
-    #[prost(uint64, required, tag = "4")]
-    pub to: u64,
-    #[prost(bool, required, tag = "5")]
-    pub discard: bool,
-}
-impl ::prost::Name for VolumeShrink {
-    const NAME: &'static str = "VolumeShrink";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeShrink".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeShrink".into()
-    }
-}
-/// Completes a shrink job. If `written` is set, the session found data beyond the new size, up to that offset, and the
-/// job fails.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct Shrunk {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub epoch: ::proto::Epoch,
-    #[prost(message, required, tag = "3")]
-    pub job: ::proto::JobId,
-    #[prost(uint64, optional, tag = "4")]
-    pub written: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Shrunk {
-    const NAME: &'static str = "Shrunk";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Shrunk".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Shrunk".into()
-    }
-}
-/// Raises a branch's automatic number of copies to what the nodes can hold.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct CopiesRaise {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-}
-impl ::prost::Name for CopiesRaise {
-    const NAME: &'static str = "CopiesRaise";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.CopiesRaise".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.CopiesRaise".into()
-    }
-}
-/// Allows the next sessions of these branches of a volume to open even if unflushed writes were lost in a power failure.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LossAccept {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(string, required, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "3")]
-    pub branches: ::prost::alloc::vec::Vec<::proto::BranchId>,
-}
-impl ::prost::Name for LossAccept {
-    const NAME: &'static str = "LossAccept";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.LossAccept".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.LossAccept".into()
-    }
-}
-/// Deletes a volume immediately, bypassing the trash.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeDelete {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// Delete the volume even if a guest is attached.
-    #[prost(string, optional, tag = "2")]
-    pub force: ::core::option::Option<::prost::alloc::string::String>,
-    /// Also delete its snapshots. Protected snapshots still prevent the deletion.
-    #[prost(bool, required, tag = "3")]
-    pub with_snapshots: bool,
-}
-impl ::prost::Name for VolumeDelete {
-    const NAME: &'static str = "VolumeDelete";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeDelete".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeDelete".into()
-    }
-}
-/// Takes the snapshot that a clone or rollback needs first. With a name it is a safety snapshot, and otherwise hidden.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ForkPoint {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub branch: ::proto::BranchId,
-    /// The head generation that the proposer saw. It prevents a delayed duplicate from taking a second snapshot.
-    #[prost(message, required, tag = "3")]
-    pub generation: ::proto::Generation,
-    #[prost(message, required, tag = "4")]
-    pub id: ::proto::SnapshotId,
-    #[prost(string, optional, tag = "5")]
-    pub name: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ForkPoint {
-    const NAME: &'static str = "ForkPoint";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ForkPoint".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ForkPoint".into()
-    }
-}
-/// Removes a hidden snapshot that no clone was created from.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct ForkPointDrop {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub generation: ::proto::Generation,
-}
-impl ::prost::Name for ForkPointDrop {
-    const NAME: &'static str = "ForkPointDrop";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ForkPointDrop".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ForkPointDrop".into()
-    }
-}
-/// Points the volume at a new branch that is a clone of its snapshot `(branch, generation)`. The old branch remains as
-/// long as it holds snapshots.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Rollback {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// The volume's branch as the proposer saw it.
-    #[prost(message, required, tag = "2")]
-    pub current_branch: ::proto::BranchId,
-    #[prost(message, required, tag = "3")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "4")]
-    pub generation: ::proto::Generation,
-    #[prost(message, required, tag = "5")]
-    pub plan: crate::core::placement::plan::Plan,
-    /// The safety snapshot of the current branch. The rollback is refused if a session was opened after that snapshot,
-    /// because the snapshot could then lack writes.
-    #[prost(message, optional, tag = "6")]
-    pub safety: ::core::option::Option<::proto::Generation>,
-}
-impl ::prost::Name for Rollback {
-    const NAME: &'static str = "Rollback";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Rollback".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Rollback".into()
-    }
-}
-/// Starts a job that makes a clone independent of its parent.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct Flatten {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// The volume's branch as the proposer saw it.
-    #[prost(message, required, tag = "2")]
-    pub branch: ::proto::BranchId,
-}
-impl ::prost::Name for Flatten {
-    const NAME: &'static str = "Flatten";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Flatten".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Flatten".into()
-    }
-}
-/// Completes a flatten or consolidation: the session has verified that no retained view needs the parent.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct DetachParent {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub epoch: ::proto::Epoch,
-    #[prost(message, required, tag = "3")]
-    pub job: ::proto::JobId,
-}
-impl ::prost::Name for DetachParent {
-    const NAME: &'static str = "DetachParent";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.DetachParent".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.DetachParent".into()
-    }
-}
-/// Moves a volume to the trash.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeTrash {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// Delete the volume even if a guest is attached.
-    #[prost(string, optional, tag = "2")]
-    pub force: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(bool, required, tag = "3")]
-    pub with_snapshots: bool,
-    /// Allow clones to exist. The volume stays in the trash until they are gone.
-    #[prost(bool, required, tag = "4")]
-    pub allow_clones: bool,
-}
-impl ::prost::Name for VolumeTrash {
-    const NAME: &'static str = "VolumeTrash";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeTrash".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeTrash".into()
-    }
-}
-/// The result of moving a volume to the trash.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeTrashed {
-    /// The volume is retained until this time.
-    #[prost(uint64, required, tag = "1")]
-    pub until_ms: u64,
-}
-impl ::prost::Name for VolumeTrashed {
-    const NAME: &'static str = "VolumeTrashed";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeTrashed".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeTrashed".into()
-    }
-}
-/// Restores a volume from the trash under the given name.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeRestore {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(string, required, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for VolumeRestore {
-    const NAME: &'static str = "VolumeRestore";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeRestore".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeRestore".into()
-    }
-}
-/// Erases a volume from the trash. `early` allows that before its retention has expired.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct VolumePurge {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(bool, required, tag = "2")]
-    pub early: bool,
-}
-impl ::prost::Name for VolumePurge {
-    const NAME: &'static str = "VolumePurge";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumePurge".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumePurge".into()
-    }
-}
-/// Erases a volume from the trash because a guest's write needs space on `drive`. It has no effect unless the volume's
-/// latest deletion is the one at the log index `trashed`.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct TrashEvict {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub trashed: ::proto::LogIndex,
-    #[prost(message, required, tag = "3")]
-    pub drive: ::proto::DriveId,
-}
-impl ::prost::Name for TrashEvict {
-    const NAME: &'static str = "TrashEvict";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.TrashEvict".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.TrashEvict".into()
-    }
-}
 redacted!(Hold);
 redacted!(StoredAuthority);
 redacted!(ApiToken);
@@ -5311,3 +5337,4 @@ redacted!(PasswordLogin);
 redacted!(ProviderLogin);
 redacted!(PasswordSet);
 redacted!(TotpSet);
+redacted!(ScratchCreate);

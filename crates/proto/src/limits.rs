@@ -159,9 +159,7 @@ pub const EXPORT_CREDIT_REQUESTS: usize = 1024;
 /// After a jump, policies delete no snapshots for this long, so that a wrong clock can be corrected first.
 pub const JUMP_HOLD_MS: u64 = 60 * 60_000;
 
-/// The start of the names of a fire drill's scratch volumes.
-pub const DRILL_VOLUME_PREFIX: &str = "fire-drill-";
-/// The size of such a volume in bytes.
+/// The size of a fire drill's scratch volume in bytes.
 pub const DRILL_VOLUME_SIZE: u64 = 64 << 20;
 /// A node refuses an order to reboot, shut down or crash if the checks for it began longer ago, in milliseconds.
 pub const STOP_ORDER_LIFETIME_MS: u64 = 10_000;

@@ -777,7 +777,7 @@ impl RebuildPace {
         }
     }
 }
-/// The reason why a backup daemon or an import keeps guests away from a volume.
+/// The reason why a job or an import keeps guests away from a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum HoldKind {
@@ -789,7 +789,7 @@ pub enum HoldKind {
     Cold = 2,
     /// A backup is being written to it.
     Restoring = 3,
-    /// It is the scratch volume of a restore drill.
+    /// It is the scratch volume of a restore drill or a fire drill.
     Drill = 4,
     /// An incremental stream is being written to it, or was interrupted.
     Importing = 5,
@@ -2106,6 +2106,7 @@ impl ::prost::Name for ReplaceDriveRequest {
 }
 /// An order of the leader for one node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
 pub struct HostOrder {
     /// The work to do.
     #[prost(enumeration = "HostAction", tag = "1")]
@@ -2125,6 +2126,9 @@ pub struct HostOrder {
     /// A number of acknowledged writes.
     #[prost(uint64, tag = "6")]
     pub writes: u64,
+    /// The ticket of the drill's hold on `volume`. The node opens the volume only with it.
+    #[prost(uint64, tag = "7")]
+    pub ticket: u64,
 }
 impl ::prost::Name for HostOrder {
     const NAME: &'static str = "HostOrder";
@@ -13946,6 +13950,7 @@ impl ::prost::Name for SnapshotPart {
         "/blockd.v1.SnapshotPart".into()
     }
 }
+redacted!(HostOrder);
 redacted!(BackupPart);
 redacted!(JoinRequest);
 redacted!(EnrollRequest);

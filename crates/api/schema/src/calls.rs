@@ -235,6 +235,7 @@ mod tests {
             ("ListBackupRows", metad_hosts),
             ("LogIn", metad_hosts),
             ("LogInWithOidc", metad_hosts),
+            ("NodeService/Examinations", Callers::NODES),
             ("NodeService/Report", Callers::NODES),
             // The secret is new, and belongs to the caller.
             ("OfferTotp", Callers::VIEWERS),

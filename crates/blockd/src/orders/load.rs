@@ -8,7 +8,7 @@ use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use platform::locked;
 use proto::checksum::xxh3;
-use proto::limits::{BLOCK, DRILL_VOLUME_PREFIX, DRILL_VOLUME_SIZE};
+use proto::limits::{BLOCK, DRILL_VOLUME_SIZE};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -48,12 +48,12 @@ impl Loads {
         Loads { socket, latest: Arc::default() }
     }
 
-    fn open(&self, volume: &str) -> Result<Client, String> {
-        if !volume.starts_with(DRILL_VOLUME_PREFIX) {
-            return Err(format!("{volume} is not a scratch volume"));
-        }
-        Client::connect(&Uri::unix(&self.socket, volume), Settings::default())
-            .map_err(|error| format!("cannot open {volume}: {error}"))
+    /// Opens `volume` as its holder. metad refuses that if the name has passed to another volume.
+    fn open(&self, volume: &str, ticket: u64) -> Result<Client, String> {
+        let export = format!("{volume}:{ticket:016x}");
+        // The ticket must not appear in messages.
+        Client::connect(&Uri::unix(&self.socket, &export), Settings::default())
+            .map_err(|error| format!("cannot open {volume}: {error}").replace(&export, volume))
     }
 
     /// Returns the progress of the load on `volume`, if that is the latest one.
@@ -63,11 +63,11 @@ impl Loads {
     }
 
     /// Starts the load on `volume` unless it has begun, and ends any other.
-    pub fn start(&self, volume: &str) -> Result<(), String> {
+    pub fn start(&self, volume: &str, ticket: u64) -> Result<(), String> {
         if self.progress(volume).is_some() {
             return Ok(());
         }
-        let mut client = self.open(volume)?;
+        let mut client = self.open(volume, ticket)?;
         let mut latest = locked(&self.latest);
         // The leader repeats an order whose volume is slow to open.
         if latest.volume == volume {
@@ -102,8 +102,8 @@ impl Loads {
     }
 
     /// Reads `volume`, and returns how many of its first `writes` writes are missing or wrong.
-    pub fn count_lost(&self, volume: &str, writes: u64) -> Result<u64, String> {
-        let mut client = self.open(volume)?;
+    pub fn count_lost(&self, volume: &str, ticket: u64, writes: u64) -> Result<u64, String> {
+        let mut client = self.open(volume, ticket)?;
         let read = |first: u64| {
             client
                 .read(first * BLOCK as u64, BLOCKS_PER_READ * BLOCK)

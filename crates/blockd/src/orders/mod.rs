@@ -87,10 +87,11 @@ impl Orders {
             HostAction::Reboot | HostAction::PowerOff | HostAction::Crash => {
                 self.stopper.accept(order).map_err(refusal)?
             }
-            HostAction::StartLoad => self.loads.start(&order.volume).map_err(refusal)?,
+            HostAction::StartLoad => self.loads.start(&order.volume, order.ticket).map_err(refusal)?,
             HostAction::StopLoad => self.loads.stop(&order.volume),
             HostAction::ReadBack => {
-                reply.lost_writes = self.loads.count_lost(&order.volume, order.writes).map_err(refusal)?
+                reply.lost_writes =
+                    self.loads.count_lost(&order.volume, order.ticket, order.writes).map_err(refusal)?
             }
             HostAction::Unspecified | HostAction::CheckDevice | HostAction::AddDevice => {
                 return Err(refusal("this blockd does not know the leader's order"));

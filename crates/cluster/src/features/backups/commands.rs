@@ -271,7 +271,8 @@ fn check_hold_change(state: &MetaState, volume: VolumeId) -> Result<()> {
     Ok(())
 }
 
-fn set_hold(state: &mut MetaState, at: u64, volume: VolumeId, hold: Option<Hold>) {
+/// Places, replaces or releases the hold of an existing volume that is neither frozen nor published.
+pub(crate) fn set_hold(state: &mut MetaState, at: u64, volume: VolumeId, hold: Option<Hold>) {
     let ticket = |hold: Option<&Hold>| hold.map(|hold| hold.ticket);
     if ticket(state.hold(volume)) != ticket(hold.as_ref()) {
         // Neither the previous holder nor a guest from before the hold may write again.

@@ -37,6 +37,7 @@ mod upkeep;
 
 pub use self::activity::activity;
 pub(crate) use self::activity::{forget_use, note_activity, restart_age};
+pub(crate) use self::commands::set_hold;
 pub use self::schedules::{affects_shared_schedules, shared_schedules};
 
 use self::context::BackupContext;

@@ -2,14 +2,15 @@
 
 use super::orders::{self, order};
 use super::survey;
+use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
+use crate::rpc::internal;
 use api::v1::{self, HostAction, HostOrder, JobKind};
-use cluster::features::hosts::procedure::{self, Action, Facts, OldDrive, Procedure};
-use cluster::stored::ProcedureTarget;
+use cluster::features::hosts::procedure::{self, Action, Facts, OldDrive, Procedure, Scratch};
+use cluster::stored::{ProcedureTarget, VolumeDelete};
 use errors::{ErrorCode, Failure};
-use proto::JobId;
-use proto::limits::DRILL_VOLUME_SIZE;
-use proto::text::{count, text_if};
+use proto::text::count;
+use proto::{JobId, NodeId};
 use schema::placement::DEFAULT_POOL;
 use schema::rows::ProcedureStage as Stage;
 use schema::rpc;
@@ -114,20 +115,12 @@ async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt
         probed.dedup();
     }
     let mut facts = survey::observe(metad, &probed, procedure.scratch()).await?;
-    let scratch = procedure.scratch();
-    let read = metad.driver.read(move |state| {
-        let chunks = state.chunks(state.volume_named(&scratch)?.1.branch);
-        let first = chunks.and_then(|chunks| chunks.iter().next());
-        let holders = first
-            .map(|(_, config)| Vec::from_iter(config.members.iter().map(|member| member.location.node.0)));
-        Some(holders.unwrap_or_default())
-    });
-    let holders = read.await?;
-    facts.has_scratch = holders.is_some();
+    let scratch = find_scratch(metad, procedure).await?;
+    facts.has_scratch = scratch.is_some();
     match (procedure.stage(), targets.first()) {
         // Such a crash would prove nothing.
         (Stage::Stop, Some(target))
-            if holders.as_ref().is_some_and(|nodes| !nodes.contains(&target.node)) =>
+            if scratch.as_ref().is_some_and(|scratch| !scratch.replicas.contains(&NodeId(target.node))) =>
         {
             facts.obstacle = Some("it has received no replica of the scratch volume".into());
         }
@@ -154,8 +147,13 @@ async fn prove(
     attempt: &mut Attempt,
 ) -> Result<Option<Result<(), String>>, Status> {
     let name = procedure.scratch();
+    let Scratch { ticket, open_on, .. } = require_scratch(metad, procedure).await?;
     let damage = if procedure.stage() == Stage::ReadBack {
-        let read = HostOrder { volume: name, writes: target.writes, ..order(HostAction::ReadBack) };
+        // The ticket would take the volume from the writer's session, which is about to close cleanly.
+        if open_on == Some(NodeId(target.writer)) {
+            return Ok(None);
+        }
+        let read = HostOrder { volume: name, ticket, writes: target.writes, ..order(HostAction::ReadBack) };
         let lost = orders::send(metad, target.node, read).await?.lost_writes;
         (lost > 0).then(|| format!("{lost} of {} acknowledged writes are missing or wrong", target.writes))
     } else {
@@ -195,19 +193,21 @@ async fn perform(
             Ok(())
         }
         Action::Stop => stop(metad, procedure, facts).await,
-        Action::CreateScratch => create_scratch(metad, procedure.scratch(), target.node).await,
-        Action::StartLoad => orders::send(metad, target.writer, load(HostAction::StartLoad)).await.map(drop),
+        Action::CreateScratch => create_scratch(metad, procedure.clone(), target.node).await,
+        Action::StartLoad => {
+            let ticket = require_scratch(metad, procedure).await?.ticket;
+            let start = HostOrder { ticket, ..load(HostAction::StartLoad) };
+            orders::send(metad, target.writer, start).await.map(drop)
+        }
         Action::StopLoad => orders::send(metad, target.writer, load(HostAction::StopLoad)).await.map(drop),
         Action::DeleteScratch => {
             let _ = orders::send(metad, target.writer, load(HostAction::StopLoad)).await;
-            let request = v1::DeleteVolumeRequest {
-                name: procedure.scratch(),
-                force: text_if(facts.age > DETACH_TIMEOUT, "the fire drill has ended"),
+            let delete = VolumeDelete {
+                volume: require_scratch(metad, procedure).await?.volume,
+                force: (facts.age > DETACH_TIMEOUT).then(|| "the fire drill has ended".into()),
                 with_snapshots: true,
-                now: true,
-                ..Default::default()
             };
-            metad.members.call(rpc::DeleteVolume, request).await.map(drop)
+            metad.members.submit(&[], delete.into()).await.map(drop)
         }
         Action::Drain(drive, drain) => {
             let request = v1::DrainDriveRequest { drive, drain, ..Default::default() };
@@ -237,16 +237,27 @@ async fn stop(metad: &ClusterRpc, procedure: &Procedure, facts: &Facts) -> Resul
     sent.join_all().await.into_iter().collect()
 }
 
-async fn create_scratch(metad: &ClusterRpc, name: String, near: u32) -> Result<(), Status> {
+async fn create_scratch(metad: &ClusterRpc, procedure: Procedure, near: u32) -> Result<(), Status> {
     let drives = metad.members.call(rpc::ListDrives, v1::ListDrivesRequest {}).await?.drives;
     let pool = drives
         .into_iter()
         .filter(|drive| drive.node == near)
         .map(|drive| drive.pool)
         .min_by_key(|pool| pool != DEFAULT_POOL);
-    let properties = pool.map(|pool| ("pool".to_owned(), pool)).into_iter().collect();
-    let config = Some(v1::VolumeConfig { properties, ..Default::default() });
-    let request =
-        v1::CreateVolumeRequest { name, size: DRILL_VOLUME_SIZE, near, config, ..Default::default() };
-    metad.members.call(rpc::CreateVolume, request).await.map(drop)
+    let ticket = platform::random_u64().map_err(internal)?;
+    let plan = metad
+        .driver
+        .view(move |view| procedure.plan_scratch(view, pool.as_deref().unwrap_or(DEFAULT_POOL), ticket));
+    let create = plan.await?.map_err(|refusal| refused(&refusal))?;
+    metad.members.submit(&[], create.into()).await.map(drop)
+}
+
+async fn find_scratch(metad: &ClusterRpc, procedure: &Procedure) -> Result<Option<Scratch>, Status> {
+    let Some(volume) = procedure.progress.scratch else { return Ok(None) };
+    Ok(metad.driver.read(move |state| Scratch::find(state, volume)).await?)
+}
+
+async fn require_scratch(metad: &ClusterRpc, procedure: &Procedure) -> Result<Scratch, Status> {
+    let missing = || Status::aborted(format!("the scratch volume {} was deleted", procedure.scratch()));
+    find_scratch(metad, procedure).await?.ok_or_else(missing)
 }

@@ -1,6 +1,6 @@
 //! The commands that start and advance a procedure, and its behaviour as a job.
 
-use super::{Procedure, event, running};
+use super::{Procedure, event, running, scratch};
 use crate::core::calls::call::{Call, Result, invalid};
 use crate::core::calls::scope::Scope;
 use crate::core::commands::answer::AdminResponse;
@@ -13,6 +13,7 @@ use crate::state::MetaState;
 use crate::stored::move_job::MoveKind;
 use crate::stored::{
     JobStarted, ProcedureJob, ProcedureProgress, ProcedureStart, ProcedureStep, ProcedureTarget,
+    ScratchCreate,
 };
 use errors::{ErrorCode, Failure};
 use proto::{DriveId, JobId};
@@ -25,6 +26,7 @@ use schema::v1::{self, EventKind, JobKind};
 pub(crate) fn register(registry: &mut Registry<Leader>) {
     registry.command::<ProcedureStart>();
     registry.command::<ProcedureStep>();
+    registry.command::<ScratchCreate>();
     registry.job::<ProcedureJob>();
 }
 
@@ -101,6 +103,9 @@ impl Apply for ProcedureStep {
             state.request_cancel(at, self.job.id);
         }
         state.update_job(at, self.job.clone());
+        if self.job.has_ended() {
+            scratch::release(state, at, &self.job.checkpoint());
+        }
         if let Some(event) = &self.event {
             state.log_event(at, event.clone());
         }

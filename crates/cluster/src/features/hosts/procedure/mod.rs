@@ -11,18 +11,19 @@
 //! - No decision depends on a wall clock.
 
 mod commands;
+mod scratch;
 mod step;
 #[cfg(test)]
 mod tests;
 
 pub use commands::check_alone;
 pub(super) use commands::register;
+pub use scratch::Scratch;
 pub use step::{Action, Facts, NodeFacts, OldDrive};
 
 use crate::state::MetaState;
 use crate::stored::{ProcedureJob, ProcedureProgress, ProcedureStart, ProcedureStep, ProcedureTarget};
 use proto::JobId;
-use proto::limits::DRILL_VOLUME_PREFIX;
 use proto::text::list;
 use schema::Any;
 use schema::rows::{DrillRound, JobRow, NewEvent, ProcedureResult, ProcedureStage as Stage};
@@ -98,7 +99,7 @@ impl Procedure {
     /// Returns the name of the scratch volume of a fire drill's current round.
     #[must_use]
     pub fn scratch(&self) -> String {
-        format!("{DRILL_VOLUME_PREFIX}{:016x}-{}", self.work.nonce, self.round() + 1)
+        format!("fire-drill-{:016x}-{}", self.work.nonce, self.round() + 1)
     }
 
     fn names(&self) -> String {

@@ -40,7 +40,7 @@ pub struct Facts {
     pub illness: Option<String>,
     /// In [`Stage::Stop`], why the current nodes must not stop.
     pub obstacle: Option<String>,
-    /// Whether the scratch volume exists.
+    /// Whether the volume that the job has created for this round exists.
     pub has_scratch: bool,
     /// The result of [`Stage::ReadBack`] or [`Stage::Compare`], once there is one. An error describes the damage.
     pub proof: Option<Result<(), String>>,
@@ -384,6 +384,7 @@ impl Procedure {
     fn next_round(&mut self) -> Option<Action> {
         if self.round() + 1 < self.progress.targets.len() {
             self.progress.round += 1;
+            self.progress.scratch = None;
             return self.enter(Stage::Prepare);
         }
         let writes = Vec::from_iter(

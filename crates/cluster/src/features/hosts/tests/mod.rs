@@ -1,3 +1,4 @@
 //! Tests of the administration of hosts.
 
 mod ok_to_stop;
+mod scratch;
