@@ -18,7 +18,7 @@ use schema::rows::{Catalog, DrillResult, DrillWork, Start};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// No other task has the same tag, so a volume with this name is the task's own.
+/// No other task has the same tag, so drills do not compete for this name.
 fn scratch_name(job: &Job) -> String {
     format!("drill-{}", job.tag())
 }
@@ -133,7 +133,7 @@ async fn name_affected(job: &Job, repo: &Repo, manifest: &Manifest, error: Error
 
 async fn erase_scratch(job: &Job) -> Result<()> {
     let name = scratch_name(job);
-    if volumes::find(&job.daemon, &name).await?.is_some() {
+    if volumes::created_volume(job, &name).await?.is_some() {
         // The volume may be that of a successor.
         job.commit(Commit::new()).await?;
         let force = format!("the drill {} has ended", job.id());

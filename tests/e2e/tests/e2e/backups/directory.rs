@@ -25,6 +25,7 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     one_percent_costs_under_three(&cluster, 100)?;
     a_restore_is_held_and_survives_its_daemon(&cluster)?;
     a_policy_runs_its_hooks_and_drills(&cluster)?;
+    a_drill_spares_a_volume_that_has_taken_its_name(&cluster)?;
     damage_is_found_and_repaired(&cluster, &mut guest)?;
     guest.client.disconnect();
 
@@ -201,6 +202,24 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     ensure!(!cluster.volumes()?.iter().any(|name| name.starts_with("drill-")), "a scratch volume remains");
     ensure!(cluster.json("backup show db")?["drill"]["failure"].is_null());
     cluster.ctl("backup policy delete db --yes").map(drop)
+}
+
+fn a_drill_spares_a_volume_that_has_taken_its_name(cluster: &Cluster) -> Result<()> {
+    let file = cluster.path("scratch-name");
+    let script = format!("echo \"$1\" > {0}; while [ -e {0} ]; do sleep 0.1; done", file.display());
+    install_hook(cluster, "pause", &script)?;
+    let job = cluster.json("backup drill db --command pause --no-wait")?;
+    let name = eventually(120, || {
+        let line = std::fs::read_to_string(&file)?;
+        Ok(line.strip_suffix('\n').context("the hook is still writing")?.to_owned())
+    })?;
+    let erase = format!("volume delete {name} --now --yes");
+    eventually(60, || cluster.ctl(&erase))?;
+    cluster.create_volume(&name, "4MiB")?;
+    std::fs::remove_file(&file)?;
+    cluster.ctl(&format!("job wait {}", job.string("jobs/0")?))?;
+    ensure!(cluster.volumes()?.contains(&name), "the drill has erased another volume");
+    cluster.ctl(&erase).map(drop)
 }
 
 fn files(dir: &Path) -> Result<BTreeSet<PathBuf>> {
