@@ -1,6 +1,7 @@
 //! An NBD connection to the local blockd for async code. A thread drives the blocking client, and keeps all requests
 //! that have been made in flight.
 
+use crate::error::request_error;
 use crate::{Daemon, Error, Result};
 use bytes::Bytes;
 use client::nbd_client::{self, Client, Settings};
@@ -151,8 +152,7 @@ fn exchange(
             client.send()?;
         } else if let Some((cookie, result)) = client.next_completion(Instant::now() + CHECK_INTERVAL)? {
             last_completion = Instant::now();
-            let result =
-                result.map_err(|errno| io::Error::other(nbd_client::Error::Request(errno).to_string()));
+            let result = result.map_err(request_error);
             let _ = pending.remove(&cookie).map(|reply| reply.send(result));
         } else if last_completion.elapsed() > STALL_TIMEOUT {
             return Err(nbd_client::Error::Timeout);

@@ -3,7 +3,7 @@
 use client::control::ControlError;
 use errors::{ErrorCode, Failure, exit};
 use nbd::Errno;
-use std::fmt;
+use std::{fmt, io};
 
 /// The result of a step of a task.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -46,7 +46,7 @@ impl Error {
     }
 
     /// Returns the error for a failed system call on `object`.
-    pub fn io(object: impl fmt::Display, error: &std::io::Error) -> Error {
+    pub fn io(object: impl fmt::Display, error: &io::Error) -> Error {
         Error::new(ErrorCode::OS_ERROR, format!("{object}: {error}")).with_exit(exit::for_io(error))
     }
 
@@ -152,8 +152,8 @@ impl From<Failure> for Error {
 impl From<repository::Error> for Error {
     fn from(error: repository::Error) -> Error {
         let kind = match &error {
-            repository::Error::Source { reason, .. } | repository::Error::Sink { reason } => {
-                kind_of_io(reason)
+            repository::Error::Source { kind, .. } | repository::Error::Sink { kind, .. } => {
+                kind_of_io(*kind)
             }
             _ if error.is_outage() => Kind::Outage,
             _ if error.is_transient() => Kind::Temporary,
@@ -163,18 +163,24 @@ impl From<repository::Error> for Error {
     }
 }
 
+/// Converts blockd's answer to a request. Its kind survives the way through the repository's code to `kind_of_io`.
+pub(crate) fn request_error(errno: Errno) -> io::Error {
+    let kind = match errno {
+        Errno::NoSpace => io::ErrorKind::StorageFull,
+        Errno::Io | Errno::Perm | Errno::Invalid | Errno::Overflow | Errno::NotSupported => {
+            io::ErrorKind::InvalidData
+        }
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, client::nbd_client::Error::Request(errno).to_string())
+}
+
 /// Classifies a failed request to a volume. Unless blockd has answered it, blockd or the volume is unavailable.
-fn kind_of_io(reason: &str) -> Kind {
-    let is = |errno: Errno| reason.contains(&client::nbd_client::Error::Request(errno).to_string());
-    if is(Errno::NoSpace) {
-        Kind::Permanent
-    } else if [Errno::Io, Errno::Perm, Errno::Invalid, Errno::Overflow, Errno::NotSupported]
-        .into_iter()
-        .any(is)
-    {
-        Kind::Temporary
-    } else {
-        Kind::Outage
+fn kind_of_io(kind: io::ErrorKind) -> Kind {
+    match kind {
+        io::ErrorKind::StorageFull => Kind::Permanent,
+        io::ErrorKind::InvalidData => Kind::Temporary,
+        _ => Kind::Outage,
     }
 }
 
@@ -184,6 +190,21 @@ impl From<ControlError> for Error {
         match error {
             ControlError::Refused(detail) => Error { kind, failure: Box::new(Failure::from(*detail)) },
             other => Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl status").outage(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_answer_of_blockd_decides_about_a_retry_whatever_its_text() {
+        for (errno, expected) in
+            [(Errno::NoSpace, Kind::Permanent), (Errno::Io, Kind::Temporary), (Errno::Shutdown, Kind::Outage)]
+        {
+            let error = repository::Error::Sink { kind: request_error(errno).kind(), reason: String::new() };
+            assert_eq!(Error::from(error).kind, expected);
         }
     }
 }

@@ -371,7 +371,7 @@ pub async fn apply(
             let done = control.progress().done.max(start);
             if let Err(error) = sink.flush().await {
                 // A later flush would not cover the writes that this one has lost.
-                return repository::Error::Sink { reason: error.to_string() };
+                return repository::Error::Sink { kind: error.kind(), reason: error.to_string() };
             }
             job.note(|saved| saved.restored = durable_below(done));
         }

@@ -460,6 +460,7 @@ impl<'a> Upload<'a> {
         if data.len() as u64 != length {
             return Err(Error::Source {
                 offset,
+                kind: io::ErrorKind::UnexpectedEof,
                 reason: format!("got {} bytes instead of {length}", data.len()),
             });
         }
@@ -594,7 +595,7 @@ impl<'a> Upload<'a> {
 }
 
 fn source_error(offset: u64) -> impl FnOnce(io::Error) -> Error {
-    move |error| Error::Source { offset, reason: error.to_string() }
+    move |error| Error::Source { offset, kind: error.kind(), reason: error.to_string() }
 }
 
 /// Compares slices, which uses `memcmp` and is fast at every optimization level.

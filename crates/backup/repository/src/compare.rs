@@ -61,7 +61,11 @@ impl Repository {
             None => None,
         };
         let size = self.geometry.chunk_size;
-        let unreadable = |offset, error: std::io::Error| Error::Source { offset, reason: error.to_string() };
+        let unreadable = |offset, error: std::io::Error| Error::Source {
+            offset,
+            kind: error.kind(),
+            reason: error.to_string(),
+        };
         let chunks = self.load_page(page, control).await?;
         let mut has_data = Vec::from_iter(chunks.iter().map(|chunk| !chunk.is_zero()));
         for part in image.allocated(range.clone()).await.map_err(|error| unreadable(range.start, error))? {

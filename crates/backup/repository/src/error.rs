@@ -66,9 +66,9 @@ pub enum Error {
     )]
     Fenced { volume: String },
     #[error("cannot read the data to back up at offset {offset}: {reason}. Check the volume and try again")]
-    Source { offset: u64, reason: String },
+    Source { offset: u64, kind: std::io::ErrorKind, reason: String },
     #[error("cannot write the restored data: {reason}. Check the destination and its free space")]
-    Sink { reason: String },
+    Sink { kind: std::io::ErrorKind, reason: String },
     #[error("the operation was cancelled")]
     Cancelled,
 }

@@ -254,7 +254,7 @@ impl Restore<'_> {
 }
 
 fn sink_error(error: io::Error) -> Error {
-    Error::Sink { reason: error.to_string() }
+    Error::Sink { kind: error.kind(), reason: error.to_string() }
 }
 
 /// A new file under a temporary name. It is removed unless it is published.
@@ -286,7 +286,7 @@ impl FileSink {
     }
 
     fn error(target: &Path, error: &io::Error) -> Error {
-        Error::Sink { reason: format!("{}: {error}", target.display()) }
+        Error::Sink { kind: error.kind(), reason: format!("{}: {error}", target.display()) }
     }
 
     fn publish(self) -> Result<()> {
