@@ -4,6 +4,7 @@
 //! it is a kernel device, or its command line has QEMU's option for this very volume.
 
 use shard::clients::{ClientId, Key};
+use shard::export::statistics::volume_name;
 
 /// The shortest `reconnect-delay` that safely outlasts a restart, in seconds.
 const DELAY_MIN: u64 = 30;
@@ -25,7 +26,7 @@ pub fn fragile_client(connected: &[Key]) -> Option<String> {
             ClientId::HiddenProcess { uid, .. } => format!("a process of user {uid}"),
             ClientId::User { name, address } => format!("user {name} at {address}"),
         };
-        Some(format!("{client} uses {volume} and is not known to reconnect"))
+        Some(format!("{client} uses {} and is not known to reconnect", volume_name(volume)))
     })
 }
 
@@ -59,6 +60,16 @@ fn reconnects(command_line: &str, volume: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_description_of_a_client_omits_its_ticket() {
+        let client = ClientId::User { name: "u".into(), address: [10, 0, 0, 1].into() };
+        let key = Key { client, volume: "v:5ec2".into(), purpose: proto::ReaderPurpose::Guest };
+        assert_eq!(
+            fragile_client(&[key]).unwrap(),
+            "user u at 10.0.0.1 uses v and is not known to reconnect"
+        );
+    }
 
     #[test]
     fn only_an_option_for_the_volume_itself_is_evidence() {
