@@ -201,6 +201,7 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
     });
     let attaching = status.attaching.iter().filter_map(|attachment| {
         let node::PendingAttachment { volume, since, exports, queued_requests, reason, .. } = attachment;
+        let volume = volume_name(volume);
         let age = Some(Duration::from_nanos(ago(*since).0)).filter(|age| *age >= ATTACH_GRACE_PERIOD)?;
         Some(format!(
             "volume {volume} has been waiting to attach for {} (exports: {exports}, blocked \

@@ -15,11 +15,13 @@ pub(super) fn stall_checks(core: &Core, state: &MetaState, checks: &mut Vec<Heal
     for (id, node) in state.nodes() {
         let heartbeat = core.liveness.current(core.now, state.settings().node_dead(), *id);
         for stall in heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.stalls) {
+            // The name of an export may end with a ticket, which would let any viewer open a volume on hold.
+            let volume = stall.volume.split(':').next().unwrap_or_default();
             let (cause, action) = describe_stall(state, &node.name, stall);
             checks.push(HealthCheck {
                 health: Health::Err.into(),
                 code: health_codes::VOLUME_STALLED.into(),
-                text: format!("I/O of volume {} on node {} is stalled: {cause}", stall.volume, node.name),
+                text: format!("I/O of volume {volume} on node {} is stalled: {cause}", node.name),
                 since_ms: Some(core.stamp_ms().saturating_sub(stall.waited.as_millis())),
                 action,
             });
@@ -54,7 +56,8 @@ pub(super) fn report_checks(core: &Core, state: &MetaState, checks: &mut Vec<Hea
 fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, String) {
     let names: Vec<String> = stall.peers.iter().map(|peer| state.node_name(*peer)).collect();
     let peers = if names.is_empty() { "other nodes".to_owned() } else { names.join(", ") };
-    let show = format!("see blockctl volume show {}", stall.volume.split('@').next().unwrap_or_default());
+    let volume = stall.volume.split(['@', ':']).next().unwrap_or_default();
+    let show = format!("see blockctl volume show {volume}");
     match stall.cause {
         StallCause::LargeFramesLost => (
             format!(

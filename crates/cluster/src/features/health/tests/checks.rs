@@ -38,6 +38,18 @@ fn a_stall_is_an_error_that_names_the_volume_the_peer_and_the_cause() {
 }
 
 #[test]
+fn a_stall_does_not_reveal_the_ticket_of_its_export() {
+    let (mut fleet, _) = Fleet::with_guest(3, 16);
+    let cause = StallCause::Metad;
+    fleet.node_mut(1).stalls =
+        vec![Stall { volume: "v:5ec2e7".into(), waited: Span::secs(6), cause, peers: Vec::new() }];
+    fleet.run(Span::secs(1));
+    let check = fleet.status().checks.remove(0);
+    assert_eq!(check.action, "see blockctl volume show v");
+    assert!(!format!("{check:?}").contains("5ec2e7"), "{check:?}");
+}
+
+#[test]
 fn a_filling_state_directory_is_a_warning_and_then_an_error() {
     let mut fleet = Fleet::new(3);
     let mut check = |free_mib: u64, total_gib: u64| {
