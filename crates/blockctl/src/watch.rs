@@ -81,11 +81,14 @@ pub async fn follow<R: Copy, T: Default>(
 
 /// Text contains ages, which change even if nothing happens, and JSON contains details that the text omits.
 fn has_changed(before: &Output, after: &Output, format: Format) -> bool {
-    // The action of a health check may contain a countdown.
+    // The action and the plan of a health check may contain a countdown.
     let facts = |output: &Output| {
         let mut json = output.json.clone();
         let checks = json.get_mut("checks").and_then(Value::as_array_mut).into_iter().flatten();
-        checks.for_each(|check| check["action"] = Value::Null);
+        for check in checks {
+            check["action"] = Value::Null;
+            check["plan"] = Value::Null;
+        }
         for problem in json.get_mut("problems").and_then(Value::as_array_mut).into_iter().flatten() {
             *problem = problem["next_command"].take();
         }
@@ -225,7 +228,9 @@ mod tests {
         assert!(has_changed(&output(1, "for 1s"), &output(2, "for 0s"), Format::Table));
         assert!(!has_changed(&output(1, "a"), &output(2, "a"), Format::Table));
         assert!(has_changed(&output(1, "a"), &output(2, "a"), Format::Json));
-        let countdown = |action: &str| Output::new("x/1", json!({"checks": [{"action": action}]}), action);
+        let countdown = |action: &str| {
+            Output::new("x/1", json!({"checks": [{"action": action, "plan": action}]}), action)
+        };
         assert!(!has_changed(&countdown("in 9 s"), &countdown("in 8 s"), Format::Json));
     }
 }

@@ -169,6 +169,64 @@ impl ::prost::Name for ListRequest {
         "/blockd.v1.ListRequest".into()
     }
 }
+/// The objects that a problem concerns. Its text may name others, for example in an error message.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProblemSubject {
+    /// Id of a node.
+    #[prost(uint32, optional, tag = "1")]
+    pub node: ::core::option::Option<u32>,
+    /// Id of a metad.
+    #[prost(uint64, optional, tag = "2")]
+    pub metad: ::core::option::Option<u64>,
+    /// Id of a drive.
+    #[prost(uint64, optional, tag = "3")]
+    pub drive: ::core::option::Option<u64>,
+    /// Name of a volume. A snapshot counts as its volume.
+    #[prost(string, optional, tag = "4")]
+    pub volume: ::core::option::Option<::prost::alloc::string::String>,
+    /// Name of a backup repository.
+    #[prost(string, optional, tag = "5")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// Id of a job.
+    #[prost(uint64, optional, tag = "6")]
+    pub job: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ProblemSubject {
+    const NAME: &'static str = "ProblemSubject";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ProblemSubject".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ProblemSubject".into()
+    }
+}
+/// A problem that a node reports about itself.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeProblem {
+    /// The kind of problem.
+    #[prost(enumeration = "NodeProblemKind", tag = "1")]
+    pub kind: i32,
+    /// The problem's line on the page `/healthz`.
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+    /// The drive or the volume, if the node knows its id or name.
+    #[prost(message, optional, tag = "3")]
+    pub subject: ::core::option::Option<ProblemSubject>,
+    /// The branch whose I/O is blocked, if the node does not know the name of its volume.
+    #[prost(uint64, optional, tag = "4")]
+    pub branch: ::core::option::Option<u64>,
+}
+impl ::prost::Name for NodeProblem {
+    const NAME: &'static str = "NodeProblem";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.NodeProblem".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.NodeProblem".into()
+    }
+}
 /// The request of a call that lists one entry per volume and repository.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListByVolumeRequest {
@@ -545,6 +603,51 @@ impl ::prost::Name for VolumeCreated {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.VolumeCreated".into()
+    }
+}
+/// The kinds of `NodeProblem`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NodeProblemKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// An event loop of the data path does not respond.
+    EventLoop = 1,
+    /// A drive is not serving.
+    Drive = 2,
+    /// A volume is waiting to attach, or its I/O is waiting.
+    Volume = 3,
+    /// No metad responds.
+    NoMetad = 4,
+    /// metad refuses the node's requests.
+    Refused = 5,
+}
+impl NodeProblemKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "NODE_PROBLEM_KIND_UNSPECIFIED",
+            Self::EventLoop => "NODE_PROBLEM_KIND_EVENT_LOOP",
+            Self::Drive => "NODE_PROBLEM_KIND_DRIVE",
+            Self::Volume => "NODE_PROBLEM_KIND_VOLUME",
+            Self::NoMetad => "NODE_PROBLEM_KIND_NO_METAD",
+            Self::Refused => "NODE_PROBLEM_KIND_REFUSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NODE_PROBLEM_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "NODE_PROBLEM_KIND_EVENT_LOOP" => Some(Self::EventLoop),
+            "NODE_PROBLEM_KIND_DRIVE" => Some(Self::Drive),
+            "NODE_PROBLEM_KIND_VOLUME" => Some(Self::Volume),
+            "NODE_PROBLEM_KIND_NO_METAD" => Some(Self::NoMetad),
+            "NODE_PROBLEM_KIND_REFUSED" => Some(Self::Refused),
+            _ => None,
+        }
     }
 }
 /// The part that a metad plays in the Raft group.
@@ -7774,9 +7877,9 @@ pub struct BlockdStatus {
     /// Milliseconds since that response.
     #[prost(uint64, tag = "12")]
     pub metad_ago_ms: u64,
-    /// One human-readable line per current problem. Empty if the node is healthy.
-    #[prost(string, repeated, tag = "13")]
-    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The current problems. Empty if the node is healthy.
+    #[prost(message, repeated, tag = "13")]
+    pub problems: ::prost::alloc::vec::Vec<NodeProblem>,
     /// Attachments that are waiting for a session.
     #[prost(message, repeated, tag = "14")]
     pub attaching: ::prost::alloc::vec::Vec<BlockdAttaching>,
@@ -11799,9 +11902,9 @@ pub struct NodeExamination {
     /// Node id. The leader sets it.
     #[prost(uint32, tag = "2")]
     pub node: u32,
-    /// One human-readable line per problem that the node knows of.
-    #[prost(string, repeated, tag = "3")]
-    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The problems that the node knows of.
+    #[prost(message, repeated, tag = "3")]
+    pub problems: ::prost::alloc::vec::Vec<NodeProblem>,
     /// One entry per other node.
     #[prost(message, repeated, tag = "4")]
     pub links: ::prost::alloc::vec::Vec<LinkProbe>,
@@ -12129,6 +12232,21 @@ pub struct HealthCheck {
     /// The automatic recovery in progress, or the remedy for the operator.
     #[prost(string, tag = "5")]
     pub action: ::prost::alloc::string::String,
+    /// The objects of the problem. Unset for the whole cluster, and for most totals over several objects.
+    #[prost(message, optional, tag = "6")]
+    pub subject: ::core::option::Option<ProblemSubject>,
+    /// Tells the checks with one code apart where `subject` does not. It stays the same while the text changes.
+    #[prost(string, optional, tag = "7")]
+    pub instance: ::core::option::Option<::prost::alloc::string::String>,
+    /// What blockd does by itself about a node or drive that is down or filling up. May be empty.
+    #[prost(string, tag = "8")]
+    pub plan: ::prost::alloc::string::String,
+    /// Observations that are too long for `text`. May be empty.
+    #[prost(string, tag = "9")]
+    pub details: ::prost::alloc::string::String,
+    /// For `NODE_CHECK_FAILED`, the error of the first node.
+    #[prost(message, optional, tag = "10")]
+    pub error: ::core::option::Option<ErrorDetail>,
 }
 impl ::prost::Name for HealthCheck {
     const NAME: &'static str = "HealthCheck";
@@ -13981,6 +14099,7 @@ redacted!(SetRepositoryRequest);
 redacted!(KeyExport);
 words!(Callers);
 words!(ObjectType);
+words!(NodeProblemKind);
 words!(MetadRole);
 words!(Media);
 words!(FailureDomain);

@@ -30,6 +30,7 @@ pub mod calls;
 pub mod catalog;
 pub mod claim;
 pub mod event;
+mod health;
 mod job;
 pub mod json;
 mod methods;

@@ -133,15 +133,6 @@ impl<'a> FromIterator<&'a IoTotals> for RateSum {
     }
 }
 
-impl crate::v1::HealthCheck {
-    /// Returns a warning whose start is not known.
-    #[must_use]
-    pub fn warning(code: &str, text: String, action: impl Into<String>) -> Self {
-        let health = crate::v1::Health::Warn.into();
-        Self { health, code: code.into(), text, since_ms: None, action: action.into() }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,10 +4,9 @@
 //! only if it changes.
 
 use crate::{Daemon, Error, Result, hooks, repositories};
-use api::v1::{ErrorDetail, JobState};
+use api::v1::{ErrorDetail, HealthCheck, JobState};
 use client::backup_rows;
 use errors::{ErrorCode, Failure};
-use schema::backups::health::Warning;
 use schema::backups::state::BackupState;
 use schema::rows::task_work::Work;
 use schema::rows::{DaemonStatus, HostCheck, Need, NeedKind, ReadCacheSecret, RepositoryConfig};
@@ -137,7 +136,7 @@ async fn check_redis(daemon: &Daemon, host: String) -> Result<()> {
 }
 
 /// Waits briefly until all nodes have checked a repository, and returns the warning about those that cannot use it.
-pub(crate) async fn wait_for_nodes(daemon: &Daemon, name: &str) -> Result<Option<Warning>> {
+pub(crate) async fn wait_for_nodes(daemon: &Daemon, name: &str) -> Result<Option<HealthCheck>> {
     let need = Need::repository(name);
     let version =
         backup_rows::get::<RepositoryConfig>(&daemon.control, name).await?.map_or(0, |stored| stored.version);

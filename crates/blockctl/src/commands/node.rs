@@ -241,9 +241,9 @@ async fn status(context: &Context, local: &local::LocalNode) -> Result<Output> {
         ("Uptime", approximate_duration(status.uptime_ms / 1000)),
         ("NBD socket", status.nbd_socket.clone()),
         ("Open volumes", lines_or_none(&Vec::from_iter(status.exports.iter().map(open)))),
-        ("Problems", lines_or_none(&status.problems)),
+        ("Problems", lines_or_none(&Vec::from_iter(status.problems.iter().map(|one| one.text.clone())))),
     ]);
-    Ok(Output::new("node.status/1", json::of(&status), text))
+    Ok(Output::new("node.status/2", json::of(&status), text))
 }
 
 async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {

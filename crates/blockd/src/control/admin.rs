@@ -61,7 +61,7 @@ type RpcResult<T> = Result<Response<T>, RpcStatus>;
 /// line per problem.
 async fn health_page(member: &Member) -> (StatusCode, String) {
     let problems = match member.shard_status().await {
-        Some(status) => health::problems(member, &status),
+        Some(status) => Vec::from_iter(health::problems(member, &status).into_iter().map(|one| one.text)),
         None => vec![SHARD_UNRESPONSIVE.into()],
     };
     if problems.is_empty() {

@@ -1,12 +1,12 @@
-//! Human-readable descriptions of the node's problems, for `/healthz` and the status call.
+//! The node's problems, for `/healthz` and the status call.
 //!
-//! Each line names the affected object, the duration of the problem, its cause and, where possible, the
+//! Each text names the affected object, the duration of the problem, its cause and, where possible, the
 //! remedy.
 
 use super::member::Member;
 use super::search::RETRY_INTERVAL;
 use crate::tools::format::remedy;
-use api::v1::MountState;
+use api::v1::{MountState, NodeProblem, NodeProblemKind, ProblemSubject};
 use node::DriveState;
 use proto::control::MetaRefusal;
 use proto::{Span, Time};
@@ -175,39 +175,53 @@ fn reason(state: &DriveState) -> String {
     }
 }
 
-/// Returns one line per current problem. The node is healthy if there are none.
+fn volume_problem(volume: &str, text: String) -> NodeProblem {
+    NodeProblem::new(NodeProblemKind::Volume, text).about(ProblemSubject::of_volume(volume))
+}
+
+/// Returns the current problems. The node is healthy if there are none.
 #[must_use]
-pub fn problems(member: &Member, status: &Status) -> Vec<String> {
+pub fn problems(member: &Member, status: &Status) -> Vec<NodeProblem> {
     let drives = drives(member, status).into_iter().filter(|drive| !drive.is_serving()).map(|drive| {
-        let id = if drive.drive == 0 { String::new() } else { format!(" ({})", proto::DriveId(drive.drive)) };
+        let known = (drive.drive != 0).then_some(proto::DriveId(drive.drive));
+        let id = known.map(|id| format!(" ({id})")).unwrap_or_default();
         let state = drive.state;
         let age = format_age(drive.state_age);
-        format!("drive {}{id} is not serving ({state} for {age}): {}", drive.path, drive.reason)
+        let text = format!("drive {}{id} is not serving ({state} for {age}): {}", drive.path, drive.reason);
+        NodeProblem {
+            subject: known.map(ProblemSubject::of_drive),
+            ..NodeProblem::new(NodeProblemKind::Drive, text)
+        }
     });
     let snapshot = member.snapshot();
     let blocked = snapshot.sessions.iter().filter_map(|session| {
         let reason = session.waiting.as_ref()?;
         Some(match status.session_names.get(&session.branch) {
-            Some(volume) => format!("I/O on volume {volume} is blocked: {reason}"),
-            None => format!("I/O on branch {} is blocked: {reason}", session.branch.0),
+            Some(volume) => volume_problem(volume, format!("I/O on volume {volume} is blocked: {reason}")),
+            None => {
+                let branch = session.branch.0;
+                let text = format!("I/O on branch {branch} is blocked: {reason}");
+                NodeProblem { branch: Some(branch), ..NodeProblem::new(NodeProblemKind::Volume, text) }
+            }
         })
     });
     let stalled = snapshot.stalls.iter().map(|stall| {
+        let volume = volume_name(&stall.volume);
         let age = format_age(Duration::from_nanos(stall.waited.0));
-        format!(
-            "I/O on volume {} has been stalled for {age}; blockctl status gives the cause",
-            volume_name(&stall.volume)
-        )
+        let text =
+            format!("I/O on volume {volume} has been stalled for {age}; blockctl status gives the cause");
+        volume_problem(volume, text)
     });
     let attaching = status.attaching.iter().filter_map(|attachment| {
         let node::PendingAttachment { volume, since, exports, queued_requests, reason, .. } = attachment;
         let volume = volume_name(volume);
         let age = Some(Duration::from_nanos(ago(*since).0)).filter(|age| *age >= ATTACH_GRACE_PERIOD)?;
-        Some(format!(
+        let text = format!(
             "volume {volume} has been waiting to attach for {} (exports: {exports}, blocked \
              requests: {queued_requests}): {reason}",
             format_age(age)
-        ))
+        );
+        Some(volume_problem(volume, text))
     });
     let metad_problem = match member.metad.last_response() {
         None => Some("no metad has responded yet".to_string()),
@@ -220,7 +234,7 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
         .chain(stalled)
         .chain(blocked)
         .chain(attaching)
-        .chain(metad_problem)
-        .chain(snapshot.refused.clone())
+        .chain(metad_problem.map(|text| NodeProblem::new(NodeProblemKind::NoMetad, text)))
+        .chain(snapshot.refused.as_deref().map(|text| NodeProblem::new(NodeProblemKind::Refused, text)))
         .collect()
 }

@@ -13,7 +13,7 @@ use super::window::Windows;
 use crate::control::member::Member;
 use crate::control::{growth, health};
 use crate::orders::Orders;
-use api::v1::{ExaminationOrder, LinkProbe, NodeExamination};
+use api::v1::{ExaminationOrder, LinkProbe, NodeExamination, NodeProblem, NodeProblemKind};
 use platform::locked;
 use proto::control::NodeSummary;
 use proto::limits::{BLOCK, EXTENT};
@@ -101,7 +101,7 @@ impl Examiner {
             result.log = platform::logging::recent();
         }
         let Some(status) = status else {
-            result.problems.push(health::SHARD_UNRESPONSIVE.into());
+            result.problems.push(NodeProblem::new(NodeProblemKind::EventLoop, health::SHARD_UNRESPONSIVE));
             result.event_loop_delay_seconds = crate::control::member::SHARD_TIMEOUT.as_secs_f64();
             return result;
         };

@@ -507,6 +507,9 @@ fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
     fleet.kill(2);
     fleet.run(Span::secs(4));
     assert_eq!(action(&mut fleet, "NODE_DOWN"), without);
+    let down = fleet.status().checks.into_iter().find(|check| check.code == "NODE_DOWN").unwrap();
+    assert_eq!(down.plan, "its replicas are not rebuilt, because no other node has capacity");
+    assert_eq!(down.subject.unwrap().node, Some(2));
     assert_eq!(
         action(&mut fleet, "VOLUME_DEGRADED"),
         "no other node has capacity: add a node, or start the nodes that are down",

@@ -7,7 +7,7 @@ use api::v1;
 use cluster::MetaState;
 use cluster::features::backups;
 use platform::locked;
-use schema::backups::health::{Occupant, Warning};
+use schema::backups::health::Occupant;
 use schema::backups::state::Audience;
 use schema::rows::TierConfig;
 use tonic::Status;
@@ -29,11 +29,7 @@ impl Observer {
             let tiers = if has_maximum { backups.tier_usage(volumes) } else { Vec::new() };
             backups.warnings(&tiers, &mut locked(&progress), now_ms)
         });
-        let check = |Warning { code, text, action, since_ms }| v1::HealthCheck {
-            since_ms,
-            ..v1::HealthCheck::warning(code, text, action)
-        };
-        Ok(warnings.await?.into_iter().map(check).collect())
+        Ok(warnings.await?)
     }
 
     /// Returns the state from which the metrics are computed.

@@ -215,7 +215,7 @@ impl Members {
                 self.transport.state_dirs.of_peer(*id)
             };
             let check = space.and_then(|space| cluster::state_dir_check(&format!("metad {id}"), space));
-            checks.extend(check);
+            checks.extend(check.map(|check| check.about(v1::ProblemSubject::of_metad(*id))));
         }
         checks.extend(self.keys.health());
         (checks, survives)

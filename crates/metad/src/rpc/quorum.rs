@@ -31,6 +31,7 @@ impl Peer {
     /// Returns the failed health check for this metad, if any.
     fn check(&self, wall_ms: u64) -> Option<v1::HealthCheck> {
         let Peer { id, address, lag, .. } = self;
+        let subject = v1::ProblemSubject::of_metad(*id);
         match self.unresponsive {
             Some(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -40,16 +41,13 @@ impl Peer {
                      join takes its place"
                 );
                 let text = format!("metad {id} at {address} is not responding");
-                let check = v1::HealthCheck::warning(health_codes::METAD_DOWN, text, action);
+                let check = v1::HealthCheck::warning(health_codes::METAD_DOWN, text, action).about(subject);
                 Some(v1::HealthCheck { since_ms: Some(wall_ms.saturating_sub(ms)), ..check })
             }
             None if *lag > LAG_MAX => {
                 let text = format!("metad {id} at {address} is {lag} log entries behind");
-                Some(v1::HealthCheck::warning(
-                    health_codes::METAD_BEHIND,
-                    text,
-                    "it is catching up automatically",
-                ))
+                let action = "it is catching up automatically";
+                Some(v1::HealthCheck::warning(health_codes::METAD_BEHIND, text, action).about(subject))
             }
             None => None,
         }

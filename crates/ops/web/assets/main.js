@@ -192,7 +192,7 @@ function banner() {
   return notice(
     'error',
     'The cluster has no quorum, or this metad is cut off',
-    outage.text,
+    outage.details ? `${outage.text}: ${outage.details}` : outage.text,
     `What to do: ${outage.action}.`,
     age,
   );

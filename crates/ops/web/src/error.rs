@@ -52,7 +52,7 @@ impl Error {
     /// Returns the error for a request that needs the leader while there is none.
     pub fn outage(outage: HealthCheck) -> Error {
         Error::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::NO_LEADER, "cannot reach a metad leader")
-            .cause(outage.text)
+            .cause(outage.full_text())
             .remedy(outage.action)
     }
 }

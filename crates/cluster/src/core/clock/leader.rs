@@ -134,8 +134,8 @@ impl Core {
             health: Health::Warn.into(),
             code: health_codes::CLOCK_SKEW.into(),
             text: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
-            since_ms: None,
             action: "synchronize the clocks (NTP); policies and lifecycle rules are paused until then".into(),
+            ..Default::default()
         });
     }
 }

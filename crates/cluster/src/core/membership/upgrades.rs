@@ -59,6 +59,7 @@ impl Core {
             ),
             since_ms: Some(self.stamp_ms().saturating_sub(lasted.as_millis())),
             action: "finish the upgrade; blockctl node list --versions lists the daemons".into(),
+            ..Default::default()
         })
     }
 }

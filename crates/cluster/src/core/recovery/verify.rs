@@ -16,7 +16,7 @@ use proto::verify::VerifyStatus;
 use proto::{BranchId, Configuration, DriveId, Member, NodeId, RequestId, Span, Time};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
-use schema::v1::{self, Health, HealthCheck};
+use schema::v1::{self, Health, HealthCheck, ProblemSubject};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A running verification starts again elsewhere if its node has not reported for this long.
@@ -167,12 +167,13 @@ impl Core {
             checks.extend(differing.iter().map(|&drive| HealthCheck {
                 health: Health::Err.into(),
                 code: health_codes::REPLICA_DIFFERS.into(),
+                subject: Some(ProblemSubject::of_volume(name)),
                 text: format!(
                     "Volume {name}: the replica on drive {drive} of node {} differs from the others",
                     node_of(state, drive)
                 ),
-                since_ms: None,
                 action: format!("reads may return wrong data; run blockctl volume verify {name} --repair"),
+                ..Default::default()
             }));
         }
         for DriveStatus { drive, uncompared, .. } in self.serving_drives(state) {
@@ -180,13 +181,14 @@ impl Core {
             checks.extend((branches > 0).then(|| HealthCheck {
                 health: Health::Warn.into(),
                 code: health_codes::REPLICA_UNCOMPARED.into(),
+                subject: Some(ProblemSubject::of_drive(state.whole_drive(*drive))),
                 text: format!(
                     "Drive {drive} on node {} has replicas of {} not yet compared after an unclean shutdown",
                     node_of(state, *drive),
                     counted(branches, "volume")
                 ),
-                since_ms: None,
                 action: "they are compared automatically; start any nodes that are down".into(),
+                ..Default::default()
             }));
         }
     }

@@ -4,7 +4,7 @@ use crate::state::MetaState;
 use crate::stored::Branch;
 use errors::health_codes;
 use proto::text::format_size;
-use schema::v1::{Health, HealthCheck};
+use schema::v1::HealthCheck;
 
 /// The bytes to which the volumes can grow, with their copies.
 #[derive(Clone, Copy, Default)]
@@ -28,11 +28,7 @@ pub(super) fn capacity_check(
     capacity: u64,
     used: u64,
 ) -> Option<HealthCheck> {
-    let warning = |code: &str, text: String, action: &str| {
-        let code = code.to_owned();
-        let action = action.to_owned();
-        Some(HealthCheck { health: Health::Warn.into(), code, text, since_ms: None, action })
-    };
+    let warning = |code: &str, text: String, action: &str| Some(HealthCheck::warning(code, text, action));
     if state.drives().is_empty() {
         let text = "The cluster has no drives, so it cannot store volumes".to_owned();
         return warning(health_codes::CLUSTER_NO_DRIVES, text, "run blockctl drive add on each storage node");

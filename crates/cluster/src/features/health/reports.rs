@@ -8,7 +8,7 @@ use crate::state::MetaState;
 use errors::health_codes;
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
 use proto::text::format_size;
-use schema::v1::{Health, HealthCheck};
+use schema::v1::{Health, HealthCheck, ProblemSubject};
 
 /// Adds an error for each volume whose guest is waiting for I/O.
 pub(super) fn stall_checks(core: &Core, state: &MetaState, checks: &mut Vec<HealthCheck>) {
@@ -21,9 +21,11 @@ pub(super) fn stall_checks(core: &Core, state: &MetaState, checks: &mut Vec<Heal
             checks.push(HealthCheck {
                 health: Health::Err.into(),
                 code: health_codes::VOLUME_STALLED.into(),
+                subject: Some(ProblemSubject::of_volume(volume)),
                 text: format!("I/O of volume {volume} on node {} is stalled: {cause}", node.name),
                 since_ms: Some(core.stamp_ms().saturating_sub(stall.waited.as_millis())),
                 action,
+                ..Default::default()
             });
         }
     }
@@ -36,7 +38,8 @@ pub(super) fn report_checks(core: &Core, state: &MetaState, checks: &mut Vec<Hea
         match core.current_report(state, *id) {
             Some(report) if !node.is_stopped() => {
                 let owner = format!("node {}", node.name);
-                checks.extend(report.state_dir.and_then(|space| state_dir_check(&owner, space)));
+                let check = report.state_dir.and_then(|space| state_dir_check(&owner, space));
+                checks.extend(check.map(|check| check.about(ProblemSubject::of_node(*id))));
             }
             _ => unreported.push(node.name.as_str()),
         }
@@ -46,8 +49,8 @@ pub(super) fn report_checks(core: &Core, state: &MetaState, checks: &mut Vec<Hea
             health: Health::Warn.into(),
             code: health_codes::NODE_UNREPORTED.into(),
             text: format!("The metad leader has no current report from {}", unreported.join(", ")),
-            since_ms: None,
             action: "this is normal for a few seconds after a restart or an election; check again".into(),
+            ..Default::default()
         });
     }
 }
@@ -122,7 +125,7 @@ pub fn state_dir_check(owner: &str, space: FileSystemSpace) -> Option<HealthChec
         text: format!(
             "The file system with the state directory of {owner} is {state}: {free} of {total} free"
         ),
-        since_ms: None,
         action: "free space on it, for example by deleting old logs".into(),
+        ..Default::default()
     })
 }

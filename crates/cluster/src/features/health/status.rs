@@ -21,7 +21,7 @@ use proto::text::{abbreviate, count as counted, format_size};
 use proto::{BranchId, DriveId};
 use schema::refusal::AdminRefusal;
 use schema::rows::{DownCause, Fill};
-use schema::v1::{self, Health, HealthCheck};
+use schema::v1::{self, Health, HealthCheck, ProblemSubject};
 use std::collections::BTreeSet;
 
 /// The surveys of all branches, summed. The counts are numbers of branches.
@@ -162,7 +162,14 @@ fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
         if n > 0 {
             let code = code.to_owned();
             let action = action.to_owned();
-            checks.push(HealthCheck { health: health.into(), code, text, since_ms: totals.since, action });
+            checks.push(HealthCheck {
+                health: health.into(),
+                code,
+                text,
+                since_ms: totals.since,
+                action,
+                ..Default::default()
+            });
         }
     };
     add(
@@ -224,12 +231,14 @@ fn node_checks(
             checks.push(HealthCheck {
                 health: Health::Warn.into(),
                 code: health_codes::NODE_FLAPPING.into(),
+                subject: Some(ProblemSubject::of_node(*id)),
                 text: format!("Node {} has gone down {} times in a row", node.name, state.flap_count(*id)),
                 since_ms: Some(down.since_ms),
                 action: format!(
                     "it will be marked up in {} s if it stays reachable; check its log and network",
                     left.as_millis().div_ceil(1000)
                 ),
+                ..Default::default()
             });
             continue;
         }
@@ -237,26 +246,32 @@ fn node_checks(
         let drives = state.drives().iter().filter(|(_, d)| d.node == *id).map(|(d, _)| *d).collect();
         let room = (!conditions.mass_failure)
             .then(|| core.capacity_to_evacuate(state, conditions, &drives, placements));
-        let plan = match left {
+        let rebuild = match left {
             0 => "rebuilding its replicas on other nodes".to_owned(),
             s => format!("rebuild on other nodes starts in {s} s unless it returns"),
         };
-        let action = match room {
+        let plan = match room {
             None => "rebuild is paused: more than a third of the nodes are down".to_owned(),
-            Some(room) if room.chunks == 0 => {
-                "no replicas need rebuilding: start the node, or remove it".to_owned()
-            }
-            Some(room) => room.describe(plan, &format!("start {}", node.name)),
+            Some(room) if room.chunks == 0 => "no replicas need rebuilding".to_owned(),
+            Some(room) => room.correct(rebuild.clone()),
+        };
+        let action = match room {
+            None => plan.clone(),
+            Some(room) if room.chunks == 0 => format!("{plan}: start the node, or remove it"),
+            Some(room) => room.describe(rebuild, &format!("start {}", node.name)),
         };
         checks.push(HealthCheck {
             health: Health::Warn.into(),
             code: health_codes::NODE_DOWN.into(),
+            subject: Some(ProblemSubject::of_node(*id)),
+            plan,
             text: match down.cause() {
                 DownCause::Stopped => format!("Node {} was stopped", node.name),
                 DownCause::NoHeartbeat | DownCause::Isolated => format!("Node {} is down", node.name),
             },
             since_ms: Some(down.since_ms),
             action,
+            ..Default::default()
         });
     }
 }
@@ -269,11 +284,12 @@ fn growth_checks(core: &Core, state: &MetaState, checks: &mut Vec<HealthCheck>) 
         checks.push(HealthCheck {
             health: Health::Warn.into(),
             code: health_codes::DRIVE_GROWN.into(),
+            subject: Some(ProblemSubject::of_drive(*id)),
             text: format!(
                 "Drive {id} on node {node} does not use the {unused} that were added to its device"
             ),
-            since_ms: None,
             action: format!("to use the space: blockctl drive grow {id}"),
+            ..Default::default()
         });
     }
 }
@@ -307,64 +323,42 @@ fn drive_checks(
     for whole in state.whole_drives() {
         let id = &worst_slice(core, state, whole);
         let drive = &state.drives()[id];
-        let name = format!("Drive {whole} on node {}", state.node_name(drive.node));
-        let mut since_ms = drive.down;
-        let found = if drive.rolled_back {
-            Some((
-                Health::Err,
-                health_codes::DRIVE_ROLLED_BACK,
-                "was restored from an image or copied".to_owned(),
-                format!(
-                    "the drive is not in use; add a replacement with blockctl drive add, then run \
-                     drive drain {whole} and drive remove {whole}"
-                ),
-            ))
+        let name =
+            format!("Drive {whole} on node {}{}", state.node_name(drive.node), state.hardware_note(whole));
+        let check = if drive.rolled_back {
+            let text = format!("{name} was restored from an image or copied");
+            let action = format!(
+                "the drive is not in use; add a replacement with blockctl drive add, then run \
+                 drive drain {whole} and drive remove {whole}"
+            );
+            let check = HealthCheck::warning(health_codes::DRIVE_ROLLED_BACK, text, action);
+            HealthCheck { health: Health::Err.into(), since_ms: drive.down, ..check }
         } else if drive.down.is_some() {
+            let text = format!("{name} {}", outage_of(core, state, whole));
             let when = if conditions.out.contains(id) { "" } else { " after down_out" };
-            Some((
-                Health::Warn,
-                health_codes::DRIVE_DOWN,
-                outage_of(core, state, whole).to_owned(),
-                core.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect(), placements)
-                    .describe(
-                        format!("its replicas are rebuilt on other drives{when}"),
-                        "replace the drive (blockctl drive replace)",
-                    ),
-            ))
+            let rebuild = format!("its replicas are rebuilt on other drives{when}");
+            let room =
+                core.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect(), placements);
+            let action = room.describe(rebuild.clone(), "replace the drive (blockctl drive replace)");
+            let check = HealthCheck::warning(health_codes::DRIVE_DOWN, text, action);
+            HealthCheck { since_ms: drive.down, plan: room.correct(rebuild), ..check }
         } else if core.is_unserved(state, *id) {
             let action = "this is normal for a few seconds after blockd starts; otherwise see its log";
-            Some((
-                Health::Warn,
-                health_codes::DRIVE_NOT_SERVING,
-                "is not serving".to_owned(),
-                action.to_owned(),
-            ))
+            HealthCheck::warning(health_codes::DRIVE_NOT_SERVING, format!("{name} is not serving"), action)
         } else if let Some(fill) = drive.fill {
-            since_ms = Some(fill.since_ms);
             let (capacity, used) = core.space(state, *id);
             let percent = used.saturating_mul(100).div_ceil(capacity.max(1));
-            let subject = if state.slices_of(whole).count() > 1 { "has a slice that is" } else { "is" };
-            Some(fill_check(subject, fill.level(), percent, state.settings().full_percent))
+            let verb = if state.slices_of(whole).count() > 1 { "has a slice that is" } else { "is" };
+            let text = format!("{name} {verb} {percent}% full");
+            let check = fill_check(text, fill.level(), state.settings().full_percent);
+            HealthCheck { since_ms: Some(fill.since_ms), ..check }
         } else if core.may_have_repairs(state, *id) {
             let action = "blockd rewrites each block of which another replica has an intact copy";
-            Some((
-                Health::Warn,
-                health_codes::DRIVE_BAD_BLOCKS,
-                "has bad blocks".to_owned(),
-                action.to_owned(),
-            ))
+            HealthCheck::warning(health_codes::DRIVE_BAD_BLOCKS, format!("{name} has bad blocks"), action)
         } else {
-            None
+            continue;
         };
-        if let Some((health, code, problem, action)) = found {
-            checks.push(HealthCheck {
-                health: health.into(),
-                code: code.into(),
-                text: format!("{name}{} {problem}", state.hardware_note(whole)),
-                since_ms,
-                action,
-            });
-        }
+        checks.push(check.about(ProblemSubject::of_drive(whole)));
     }
 }
 
@@ -379,22 +373,22 @@ fn can_resync(state: &MetaState, branch: BranchId) -> bool {
 
 /// Returns a warning for each node in maintenance. It takes the place of `NODE_DOWN`.
 fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
-    state.nodes().values().filter(|node| node.maintenance_ms.is_some()).map(|node| HealthCheck {
-        health: Health::Warn.into(),
-        code: health_codes::NODE_MAINTENANCE.into(),
-        text: format!(
-            "Node {} is {}in maintenance",
-            node.name,
-            if node.down.is_some() { "down and " } else { "" }
-        ),
-        since_ms: node.maintenance_ms,
-        action: match node.maintenance_ms.and_then(|since| maintaining_job(state, since)) {
+    state.nodes().iter().filter_map(|(id, node)| {
+        let job = maintaining_job(state, node.maintenance_ms?);
+        let name = &node.name;
+        let down = if node.down.is_some() { "down and " } else { "" };
+        let text = format!("Node {name} is {down}in maintenance");
+        let action = match job {
             Some(job) => format!("job {job} ends the maintenance by itself"),
-            None => format!(
-                "its replicas are not rebuilt until you run blockctl node maintenance off {}",
-                node.name
-            ),
-        },
+            None => {
+                format!("its replicas are not rebuilt until you run blockctl node maintenance off {name}")
+            }
+        };
+        Some(HealthCheck {
+            subject: Some(ProblemSubject { job: job.map(|job| job.0), ..ProblemSubject::of_node(*id) }),
+            since_ms: node.maintenance_ms,
+            ..HealthCheck::warning(health_codes::NODE_MAINTENANCE, text, action)
+        })
     })
 }
 
@@ -404,22 +398,23 @@ fn unreplicated_check(volumes: u32) -> Option<HealthCheck> {
         health: Health::Warn.into(),
         code: health_codes::VOLUME_NOT_REPLICATED.into(),
         text: format!("{} stored on one node only", counted(volumes, "volume")),
-        since_ms: None,
         action: "add a drive on another node, and a second copy is created automatically".into(),
+        ..Default::default()
     })
 }
 
-fn fill_check(subject: &str, fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {
+fn fill_check(text: String, fill: Fill, full: u64) -> HealthCheck {
     let (health, code) = match fill {
         Fill::Warn => (Health::Warn, health_codes::DRIVE_USAGE_HIGH),
         Fill::Critical => (Health::Err, health_codes::DRIVE_NEARLY_FULL),
         Fill::Full => (Health::Err, health_codes::DRIVE_FULL),
     };
-    let action = match fill {
+    let plan = match fill {
         Fill::Full => "writes that allocate space on it fail with ENOSPC".to_owned(),
         _ => format!("allocations will fail at {full}%"),
     };
-    (health, code, format!("{subject} {percent}% full"), format!("{action}: free space, or add drives"))
+    let action = format!("{plan}: free space, or add drives");
+    HealthCheck { health: health.into(), plan, ..HealthCheck::warning(code, text, action) }
 }
 
 /// Adds the checks that follow a metadata restore: frozen volumes and found volumes.
@@ -428,7 +423,14 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     let mut add = |health: Health, code: &str, text, action| {
         let code = code.to_owned();
         let since_ms = Some(r.restored_ms);
-        checks.push(HealthCheck { health: health.into(), code, text, since_ms, action });
+        checks.push(HealthCheck {
+            health: health.into(),
+            code,
+            text,
+            since_ms,
+            action,
+            ..Default::default()
+        });
     };
     if !state.frozen().is_empty() {
         let unreported = state.unreported_drives().len();

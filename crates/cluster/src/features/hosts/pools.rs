@@ -92,7 +92,7 @@ pub(crate) fn misplaced_check(state: &MetaState, placements: &Placements) -> Opt
             counted(names.len(), "volume"),
             abbreviate(&names)
         ),
-        since_ms: None,
+        ..Default::default()
     })
 }
 
@@ -111,6 +111,6 @@ pub(crate) fn media_check(state: &MetaState) -> Option<HealthCheck> {
             counted(names.len(), "volume"),
             abbreviate(&names)
         ),
-        since_ms: None,
+        ..Default::default()
     })
 }

@@ -124,6 +124,7 @@ pub fn missing_keys_check(state: &MetaState) -> Option<HealthCheck> {
         since_ms: state.recovery().map(|recovery| recovery.restored_ms),
         action: "they cannot be attached until you run blockctl key import with an export of their keys"
             .into(),
+        ..Default::default()
     })
 }
 

@@ -62,8 +62,8 @@ pub(super) fn history_checks(view: &View, checks: &mut Vec<HealthCheck>) {
                 count(names.len(), "volume"),
                 abbreviate(&names)
             ),
-            since_ms: None,
             action: action.into(),
+            ..Default::default()
         }));
     };
     let filling = state.drives().iter().filter(|(_, row)| row.fill.is_some());

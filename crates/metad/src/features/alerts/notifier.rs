@@ -195,7 +195,11 @@ mod tests {
     #[test]
     fn an_announced_outage_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let check = api::v1::HealthCheck { text: "no leader; m1 is down".into(), ..Default::default() };
+        let check = api::v1::HealthCheck {
+            text: "no leader".into(),
+            details: "m1 is down".into(),
+            ..Default::default()
+        };
         let outages = BTreeMap::from([("chat".to_owned(), alerts::outage(check))]);
         save_outages(dir.path(), &outages).unwrap();
         assert_eq!(load_outages(dir.path()), Some(outages));

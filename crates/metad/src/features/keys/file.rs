@@ -80,15 +80,17 @@ impl KeyFile {
                 since_ms: Some(*since),
                 action: "attached volumes keep working; repair the key file or the key service (blockctl key status)"
                     .into(),
+                ..Default::default()
             }];
         }
         let failing = findings.metads.iter().filter(|metad| !metad.error.is_empty());
         let check = |metad: &MetadKeys| HealthCheck {
             health: Health::Warn.into(),
             code: health_codes::KEYS_NOT_ON_ALL_METADS.into(),
+            instance: Some(metad.name.clone()),
             text: format!("The metad on {} could not unwrap keys as the leader: {}", metad.name, metad.error),
-            since_ms: None,
             action: "copy the key file, and any token that it names, to that host".into(),
+            ..Default::default()
         };
         failing.map(check).collect()
     }

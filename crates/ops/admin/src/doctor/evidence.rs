@@ -152,20 +152,3 @@ pub fn host_of(address: &str) -> &str {
 pub fn is_refused(reason: &str) -> bool {
     reason.to_lowercase().contains("connection refused")
 }
-
-/// Returns the word that follows the first occurrence of `noun`, such as the name in "Node n2 is down".
-pub fn word_after<'a>(noun: &str, text: &'a str) -> Option<&'a str> {
-    let mut words = text.split(' ').skip_while(|word| !word.eq_ignore_ascii_case(noun));
-    words.nth(1).map(|word| word.trim_end_matches([':', ',', ')']))
-}
-
-/// Extracts blockd's own plan from the action of a node or drive that is down. The operator's options follow a colon.
-pub fn rebuild_plan(action: &str) -> String {
-    let options = [": add a node", ": start the node"].into_iter().find_map(|start| action.split_once(start));
-    match options.map_or(action, |(plan, _)| plan) {
-        reason if reason.starts_with("no other node") => {
-            format!("its replicas are not rebuilt, because {reason}")
-        }
-        plan => plan.into(),
-    }
-}

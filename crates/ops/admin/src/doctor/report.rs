@@ -48,12 +48,21 @@ pub struct Finding {
     pub object: Option<String>,
     /// The leader's check from which the finding was made.
     pub check: Option<v1::HealthCheck>,
+    /// The operation that a rule has chosen. Otherwise the code and the scope decide.
+    pub operation: Option<v1::RepairKind>,
     pub message: v1::Finding,
 }
 
 impl From<v1::Finding> for Finding {
     fn from(message: v1::Finding) -> Finding {
-        Finding { rank: Rank::Independent, scope: Scope::Cluster, object: None, check: None, message }
+        Finding {
+            rank: Rank::Independent,
+            scope: Scope::Cluster,
+            object: None,
+            check: None,
+            operation: None,
+            message,
+        }
     }
 }
 
@@ -92,6 +101,15 @@ impl Finding {
 
     pub fn object(self, object: impl Into<String>) -> Finding {
         Finding { object: Some(object.into()), ..self }
+    }
+
+    pub fn operation(self, kind: v1::RepairKind) -> Finding {
+        Finding { operation: Some(kind), ..self }
+    }
+
+    /// Returns the objects that the leader's check names.
+    pub fn subject(&self) -> Option<&v1::ProblemSubject> {
+        self.check.as_ref()?.subject.as_ref()
     }
 
     pub fn plan(self, plan: impl Into<String>) -> Finding {

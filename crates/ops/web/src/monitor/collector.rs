@@ -170,16 +170,16 @@ impl Monitor {
         let host = self.local.host_name();
         let (text, action) = match error {
             ControlError::Refused(detail) => {
-                (format!("The leader refuses the requests of the metad on {host}: {error}"), detail.fix.clone())
+                (format!("The leader refuses the requests of the metad on {host}"), detail.fix.clone())
             }
             _ => (
-                format!("The metad on {host} cannot reach a leader: {error}"),
+                format!("The metad on {host} cannot reach a leader"),
                 "start the metads that are down, or repair the network between them; blockctl doctor names them. \
                  Attached volumes keep working unless another failure follows"
                     .to_owned(),
             ),
         };
-        let code = health_codes::METAD_NO_QUORUM.into();
-        HealthCheck { health: Health::Err.into(), code, text, since_ms, action }
+        let check = HealthCheck::warning(health_codes::METAD_NO_QUORUM, text, action);
+        HealthCheck { health: Health::Err.into(), since_ms, details: error.to_string(), ..check }
     }
 }

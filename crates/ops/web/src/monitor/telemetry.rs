@@ -3,7 +3,7 @@
 use api::telemetry::RateSum;
 use api::v1::{
     ClusterSample, DeviceHealth, Drive, DriveActivity, DriveSample, HealthCheck, IoTotals, Node, NodeReport,
-    NodeSample, ReportResponse, SpaceReport, VolumeSample,
+    NodeSample, ProblemSubject, ReportResponse, SpaceReport, VolumeSample,
 };
 use errors::health_codes;
 use proto::DriveId;
@@ -163,9 +163,11 @@ impl Telemetry {
             for drive in &report.drives {
                 let Some(health) = &drive.health else { continue };
                 let subject = format!("Drive {} on node {name}", DriveId(drive.drive));
-                checks.extend(device_check(&subject, DriveId(drive.drive), health, report.wall_ms));
+                let check = device_check(&subject, DriveId(drive.drive), health, report.wall_ms);
+                checks.extend(check.map(|check| check.about(ProblemSubject::of_drive(DriveId(drive.drive)))));
             }
-            checks.extend(certificate_check(name, report.certificate_expires_ms, lifetime, wall_ms));
+            let check = certificate_check(name, report.certificate_expires_ms, lifetime, wall_ms);
+            checks.extend(check.map(|check| check.about(ProblemSubject::of_node(proto::NodeId(node)))));
         }
         checks
     }

@@ -9,7 +9,7 @@ mod tests;
 mod warnings;
 
 pub use overdue::Overdue;
-pub use warnings::{Progress, Warning};
+pub use warnings::Progress;
 
 use crate::backups::state::BackupTables;
 use crate::rows::{ColdVolume, Standby, TierConfig, VolumeStatus};

@@ -7,7 +7,7 @@ use crate::rows::{
     Incident, Need, PolicyStatus, RecoveryPoint, RepositoryConfig, RepositoryStatus, ScheduleRow,
     StartBackups, StartDrills,
 };
-use crate::v1::JobState;
+use crate::v1::{HealthCheck, JobState, ProblemSubject};
 use proto::JobId;
 use schedule::calendar::{DAY, HOUR, MINUTE};
 
@@ -72,12 +72,12 @@ impl Cluster {
         self.state.tasks.insert(task.id, task);
     }
 
-    fn warnings(&mut self, at: u64) -> Vec<Warning> {
+    fn warnings(&mut self, at: u64) -> Vec<HealthCheck> {
         self.state.warnings(&[], &mut self.progress, START + at)
     }
 
     fn codes(&mut self, at: u64) -> String {
-        Vec::from_iter(self.warnings(at).iter().map(|warning| warning.code)).join(" ")
+        Vec::from_iter(self.warnings(at).into_iter().map(|warning| warning.code)).join(" ")
     }
 }
 
@@ -148,6 +148,8 @@ fn many_failures_are_one_warning_without_cold_volumes_and_standbys() {
     cluster.put("v1", &Standby { max_lag_ms: u64::MAX, ..Standby::default() });
     let [warning] = &cluster.warnings(0)[..] else { panic!("expected one warning") };
     assert_eq!(warning.text, "The backup of volume v2 to r failed: no route (and 4997 more)");
+    let subject = ProblemSubject { volume: Some("v2".into()), ..ProblemSubject::of_repository("r") };
+    assert_eq!(warning.subject, Some(subject));
     for status in cluster.state.all::<VolumeStatus>() {
         cluster.state.tables.delete(&VolumeStatus::row_id(&status.name));
     }
@@ -227,4 +229,5 @@ fn a_node_that_lacks_a_repository_is_named_while_the_cluster_has_that_repository
     assert_eq!(cluster.codes(0), "");
     cluster.put("r", &RepositoryConfig { connected: true, ..Default::default() });
     assert_eq!(cluster.warnings(0)[0].text, "Node n2 cannot use repository r: not mounted");
+    assert_eq!(cluster.warnings(0)[0].subject, Some(ProblemSubject::of_repository("r")));
 }

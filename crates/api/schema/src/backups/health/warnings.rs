@@ -5,8 +5,8 @@
 
 use super::{Overdue, TierUsage};
 use crate::backups::state::{BackupState, Task};
-use crate::rows::{ColdState, ColdVolume, DrillResult, Need, RepositoryStatus, Standby};
-use crate::v1::JobState;
+use crate::rows::{ColdState, ColdVolume, DrillResult, Need, NeedKind, RepositoryStatus, Standby};
+use crate::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
 use errors::health_codes;
 use proto::text::{format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
@@ -23,31 +23,14 @@ pub struct Progress {
     seen_ms: u64,
 }
 
-/// A problem that needs attention.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Warning {
-    /// The health code, which `blockctl explain` describes.
-    pub code: &'static str,
-    /// The description of the problem.
-    pub text: String,
-    /// What to do.
-    pub action: String,
-    /// When the problem began, in Unix milliseconds, if that is known.
-    pub since_ms: Option<u64>,
-}
-
-impl Warning {
-    fn new(code: &'static str, text: String, action: impl Into<String>) -> Warning {
-        Warning { code, text, action: action.into(), since_ms: None }
-    }
-
-    fn since(self, time_ms: u64) -> Warning {
-        Warning { since_ms: Some(time_ms), ..self }
+impl HealthCheck {
+    fn since(self, time_ms: u64) -> HealthCheck {
+        HealthCheck { since_ms: Some(time_ms), ..self }
     }
 }
 
 /// Returns the earliest of `cases`, with the number of the others added to its text.
-fn summarize(cases: impl Iterator<Item = Warning>) -> Option<Warning> {
+fn summarize(cases: impl Iterator<Item = HealthCheck>) -> Option<HealthCheck> {
     let mut count = 0;
     let mut warning = cases.inspect(|_| count += 1).min_by_key(|case| case.since_ms)?;
     if count > 1 {
@@ -56,21 +39,21 @@ fn summarize(cases: impl Iterator<Item = Warning>) -> Option<Warning> {
     Some(warning)
 }
 
-fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Warning {
+fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> HealthCheck {
     let policy = overdue.policy;
     let due = format_date(overdue.due_ms);
     let text = match overdue.volume {
         Some(volume) => format!("The {noun} of volume {volume} by policy {policy} was due at {due}"),
         None => format!("Policy {policy} has not started the {noun}s that were due at {due}"),
     };
-    Warning::new(code, text, format!("blockctl backup policy show {policy}; blockctl job list"))
+    HealthCheck::warning(code, text, format!("blockctl backup policy show {policy}; blockctl job list"))
         .since(overdue.due_ms)
 }
 
 impl BackupState {
     /// Returns the current warnings. `tiers` is the result of `tier_usage`.
     #[must_use]
-    pub fn warnings(&self, tiers: &[TierUsage], progress: &mut Progress, now_ms: u64) -> Vec<Warning> {
+    pub fn warnings(&self, tiers: &[TierUsage], progress: &mut Progress, now_ms: u64) -> Vec<HealthCheck> {
         let overdue = |code, noun, cases: Vec<Overdue>| {
             summarize(cases.iter().map(|case| describe_overdue(code, noun, case)))
         };
@@ -91,16 +74,21 @@ impl BackupState {
 
     /// Returns the warning that names the nodes that cannot use `need`, if there are any.
     #[must_use]
-    pub fn lack_of(&self, need: &Need) -> Option<Warning> {
+    pub fn lack_of(&self, need: &Need) -> Option<HealthCheck> {
         let lacking = self.lacking(need);
         let (_, failure) = lacking.first()?;
         let noun = if lacking.len() == 1 { "Node" } else { "Nodes" };
         let nodes = Vec::from_iter(lacking.iter().map(|(node, _)| *node)).join(", ");
         let text = format!("{noun} {nodes} cannot use {need}: {}", failure.summary());
-        Some(Warning::new(health_codes::NODE_CHECK_FAILED, text, failure.fix.clone()))
+        Some(HealthCheck {
+            subject: (need.kind() == NeedKind::Repository).then(|| ProblemSubject::of_repository(&need.name)),
+            instance: Some(need.to_string()),
+            error: Some(ErrorDetail::clone(failure)),
+            ..HealthCheck::warning(health_codes::NODE_CHECK_FAILED, text, failure.fix.clone())
+        })
     }
 
-    fn stalled_tasks(&self, progress: &mut Progress, now_ms: u64) -> Option<Warning> {
+    fn stalled_tasks(&self, progress: &mut Progress, now_ms: u64) -> Option<HealthCheck> {
         // The leader changes only tasks that no daemon has claimed, except when it cancels one.
         let claimed = self.tasks.values().filter(|task| task.attempts.claims > 0);
         let version = claimed.map(|task| task.version).max().unwrap_or(0);
@@ -115,11 +103,11 @@ impl BackupState {
         summarize(stalled.map(|task| {
             let text = format!("No backup daemon is working on job {} ({})", task.id, task.work.describe());
             let action = "on each node: systemctl start blockd-backup";
-            Warning::new(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
+            HealthCheck::warning(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
         }))
     }
 
-    fn waiting_tasks(&self) -> Option<Warning> {
+    fn waiting_tasks(&self) -> Option<HealthCheck> {
         summarize(self.pending_tasks().filter(|task| task.attempts.waits > 0).filter_map(|task| {
             let failure = task.failure.as_ref()?;
             let id = task.id;
@@ -128,11 +116,16 @@ impl BackupState {
             let text =
                 format!("Job {id} ({}{repository}) is waiting: {}", task.work.describe(), failure.summary());
             let action = format!("remove the cause, and the job continues; or run blockctl job cancel {id}");
-            Some(Warning::new(health_codes::BACKUP_JOB_WAITING, text, action))
+            let subject = ProblemSubject {
+                repository: task.work.repository().map(String::from),
+                job: Some(id.0),
+                ..ProblemSubject::default()
+            };
+            Some(HealthCheck::warning(health_codes::BACKUP_JOB_WAITING, text, action).about(subject))
         }))
     }
 
-    fn backup_failures(&self) -> Option<Warning> {
+    fn backup_failures(&self) -> Option<HealthCheck> {
         let volumes = self.failed_backups().filter_map(|status| {
             Some((Some(status.volume.as_str()), status.repository.as_str(), status.failure.as_ref()?))
         });
@@ -140,17 +133,23 @@ impl BackupState {
             .named::<RepositoryStatus>()
             .filter_map(|(name, status)| Some((None, name, status.metadata_failure.as_ref()?)));
         summarize(volumes.chain(metadata).map(|(volume, repository, incident)| {
-            let subject = volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
-            let text = format!("The backup of {subject} to {repository} failed: {}", incident.message);
+            let source = volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
+            let text = format!("The backup of {source} to {repository} failed: {}", incident.message);
             let argument = volume.unwrap_or("--metadata");
             let action = format!(
                 "remove the cause, and run blockctl backup create {argument} --repository {repository}"
             );
-            Warning::new(health_codes::BACKUP_FAILED, text, action).since(incident.time_ms)
+            let subject = ProblemSubject {
+                volume: volume.map(String::from),
+                ..ProblemSubject::of_repository(repository)
+            };
+            HealthCheck::warning(health_codes::BACKUP_FAILED, text, action)
+                .about(subject)
+                .since(incident.time_ms)
         }))
     }
 
-    fn damage(&self) -> Option<Warning> {
+    fn damage(&self) -> Option<HealthCheck> {
         let damaged = self
             .named::<RepositoryStatus>()
             .flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)));
@@ -158,11 +157,11 @@ impl BackupState {
             let action =
                 format!("make new backups, and run blockctl backup verify --repository {repository}");
             let text = format!("Backup {id} in {repository} is damaged");
-            Warning::new(health_codes::BACKUP_DAMAGED, text, action)
+            HealthCheck::warning(health_codes::BACKUP_DAMAGED, text, action)
         }))
     }
 
-    fn drill_failures(&self) -> Option<Warning> {
+    fn drill_failures(&self) -> Option<HealthCheck> {
         let failed = self.values::<DrillResult>().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
         summarize(failed.map(|(drill, failure)| {
             let volume = &drill.volume;
@@ -172,11 +171,11 @@ impl BackupState {
             let action = format!(
                 "remove the cause, and run blockctl backup drill {volume} --repository {repository}{command}"
             );
-            Warning::new(health_codes::DRILL_FAILED, text, action).since(drill.finished_ms)
+            HealthCheck::warning(health_codes::DRILL_FAILED, text, action).since(drill.finished_ms)
         }))
     }
 
-    fn lag(&self, now_ms: u64) -> Option<Warning> {
+    fn lag(&self, now_ms: u64) -> Option<HealthCheck> {
         let lagging = self.named::<Standby>().filter(|(_, standby)| standby.is_lagging(now_ms));
         summarize(lagging.map(|(name, standby)| {
             if standby.replaced {
@@ -187,7 +186,7 @@ impl BackupState {
                     "to follow that one: blockctl standby remove {name}, rename the volume, and add the \
                      standby again"
                 );
-                return Warning::new(health_codes::STANDBY_LAGGING, text, action);
+                return HealthCheck::warning(health_codes::STANDBY_LAGGING, text, action);
             }
             let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
             let limit = format_ms(standby.max_lag_ms);
@@ -201,22 +200,22 @@ impl BackupState {
                 ),
             };
             let text = format!("Standby {name} is more than {limit} behind{cause}");
-            Warning::new(health_codes::STANDBY_LAGGING, text, action).since(since)
+            HealthCheck::warning(health_codes::STANDBY_LAGGING, text, action).since(since)
         }))
     }
 
-    fn cold_conflicts(&self) -> Option<Warning> {
+    fn cold_conflicts(&self) -> Option<HealthCheck> {
         let mut cold = Vec::from_iter(self.values::<ColdVolume>());
         cold.sort_by_key(|cold| cold.since_ms);
         summarize(cold.iter().filter(|cold| cold.state() == ColdState::Conflict).map(|cold| {
             let text = format!("Volume {} has been used although its data is in the cold tier", cold.volume);
             let action = "stop its guest, and see blockctl explain TIER_CONFLICT";
-            Warning::new(health_codes::TIER_CONFLICT, text, action)
+            HealthCheck::warning(health_codes::TIER_CONFLICT, text, action)
         }))
     }
 }
 
-fn overfull(usage: &TierUsage) -> Option<Warning> {
+fn overfull(usage: &TierUsage) -> Option<HealthCheck> {
     let tier = usage.tier;
     let max = usage.config.max_bytes.filter(|max| usage.bytes > *max)?;
     let text = format!(
@@ -225,5 +224,8 @@ fn overfull(usage: &TierUsage) -> Option<Warning> {
         format_size(max)
     );
     let action = format!("move volumes to another tier, or raise the limit with blockctl tier set {tier}");
-    Some(Warning::new(health_codes::TIER_FULL, text, action))
+    Some(HealthCheck {
+        instance: Some(tier.to_string()),
+        ..HealthCheck::warning(health_codes::TIER_FULL, text, action)
+    })
 }

@@ -60,6 +60,6 @@ pub(crate) fn slow_drive_check(state: &MetaState) -> Option<HealthCheck> {
             count(names.len(), "volume"),
             abbreviate(&names)
         ),
-        since_ms: None,
+        ..Default::default()
     })
 }

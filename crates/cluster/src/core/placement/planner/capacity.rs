@@ -24,17 +24,28 @@ pub(crate) struct Capacity {
 
 impl Capacity {
     /// Returns `plan`, the description of the rebuild, corrected for the chunks that cannot be placed.
-    /// `instead` is the remedy to offer as an alternative to adding a node.
+    pub(crate) fn correct(self, plan: String) -> String {
+        match self {
+            Capacity { unplaceable: 0, .. } => plan,
+            Capacity { chunks, unplaceable } if unplaceable == chunks => {
+                "its replicas are not rebuilt, because no other node has capacity".to_owned()
+            }
+            Capacity { chunks, unplaceable } => format!(
+                "{plan}, but no other node has capacity for {unplaceable} of {}",
+                proto::text::count(chunks, "chunk")
+            ),
+        }
+    }
+
+    /// Like [`Capacity::correct`], and adds the remedies if capacity is lacking. `instead` is the alternative to
+    /// adding a node.
     pub(crate) fn describe(self, plan: String, instead: &str) -> String {
         match self {
             Capacity { unplaceable: 0, .. } => plan,
             Capacity { chunks, unplaceable } if unplaceable == chunks => {
                 format!("no other node has capacity: add a node, or {instead}")
             }
-            Capacity { chunks, unplaceable } => format!(
-                "{plan}, but no other node has capacity for {unplaceable} of {}: add a node, or {instead}",
-                proto::text::count(chunks, "chunk")
-            ),
+            _ => format!("{}: add a node, or {instead}", self.correct(plan)),
         }
     }
 }

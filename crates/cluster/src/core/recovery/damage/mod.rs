@@ -16,7 +16,7 @@ use proto::control::{DriveStatus, WatchUpdate};
 use proto::limits::BLOCK;
 use proto::text::{abbreviate, count, format_size};
 use proto::{BranchId, ChunkIndex, DriveId, Generation, Span, VolumeId};
-use schema::v1::{Health, HealthCheck};
+use schema::v1::{Health, HealthCheck, ProblemSubject};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
@@ -153,9 +153,11 @@ fn volume_check(state: &MetaState, branch: BranchId, name: &str) -> HealthCheck 
     HealthCheck {
         health: Health::Err.into(),
         code: health_codes::VOLUME_DAMAGED.into(),
+        subject: Some(ProblemSubject::of_volume(name)),
         text: format!("Volume {name} has lost data: at least {size} cannot be read from any replica"),
         since_ms: Some(damage.since_ms),
         action,
+        ..Default::default()
     }
 }
 
@@ -177,8 +179,9 @@ fn snapshot_check(state: &MetaState, volume: VolumeId, name: &str) -> Option<Hea
     Some(HealthCheck {
         health: if are_all_automatic { Health::Warn } else { Health::Err }.into(),
         code: health_codes::SNAPSHOT_DAMAGED.into(),
+        subject: Some(ProblemSubject::of_volume(name)),
         text: format!("Earlier states of volume {name} have lost data: {}", abbreviate(&names)),
-        since_ms: None,
         action,
+        ..Default::default()
     })
 }

@@ -47,6 +47,7 @@ fn a_stall_does_not_reveal_the_ticket_of_its_export() {
     let check = fleet.status().checks.remove(0);
     assert_eq!(check.action, "see blockctl volume show v");
     assert!(!format!("{check:?}").contains("5ec2e7"), "{check:?}");
+    assert_eq!(check.subject.unwrap().volume(), "v");
 }
 
 #[test]
@@ -57,6 +58,7 @@ fn a_filling_state_directory_is_a_warning_and_then_an_error() {
         fleet.run(Span::secs(1));
         let check = fleet.status().checks.pop()?;
         assert!(check.text.contains("node node-2"), "{}", check.text);
+        assert_eq!(check.subject.as_ref().unwrap().node, Some(2));
         Some((check.health(), check.code))
     };
     assert_eq!(check(4096, 20), None);
@@ -84,6 +86,8 @@ fn a_restart_with_a_wiped_drive_is_never_healthy() {
     }
     seen.dedup();
     assert_eq!(seen, ["NODE_UNREPORTED", "DRIVE_NOT_SERVING", "DRIVE_DOWN"]);
+    let drive = fleet.status().checks.pop().unwrap().subject.unwrap().drive();
+    assert_eq!(fleet.state.drives()[&proto::DriveId(drive)].node, NodeId(2));
 }
 
 #[test]

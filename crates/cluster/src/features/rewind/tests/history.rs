@@ -318,6 +318,7 @@ fn a_snapshot_policy_captures_each_group_at_one_instant_or_not_at_all() {
     assert_eq!(Vec::from_iter(views(&fleet).iter().map(|view| view.0)), branches[2..]);
     let late = fleet.status().checks.into_iter().find(|check| check.code == "POLICY_LATE").unwrap();
     assert!(late.text.contains(names[0]) && late.action.contains(names[1]), "{late:?}");
+    assert_eq!(late.subject.unwrap().volume(), names[0]);
 
     fleet.change_leader();
     fleet.node_mut(1).sessions.get_mut(&branches[1]).unwrap().state = SessionState::Serving;

@@ -101,9 +101,12 @@ pub(super) fn run_checks(view: &View, checks: &mut Vec<HealthCheck>) {
         checks.push(HealthCheck {
             health: Health::Warn.into(),
             code: health_codes::POLICY_LATE.into(),
+            subject: Some(v1::ProblemSubject::of_volume(&volume.name)),
+            instance: Some(format!("{} on {}", policy.name, volume.name)),
             text: format!("Policy {} is overdue on volume {}", policy.name, volume.name),
             since_ms: Some(due_ms),
             action: late_reason(view, volume_id, id),
+            ..Default::default()
         });
     }
 }
@@ -154,10 +157,10 @@ pub(super) fn future_snapshot_check(view: &View, checks: &mut Vec<HealthCheck>) 
         health: Health::Warn.into(),
         code: health_codes::SNAPSHOT_IN_FUTURE.into(),
         text: format!("{count} dated in the future, such as {example}"),
-        since_ms: None,
         action: "correct the clocks if they are behind; otherwise delete these snapshots, \
                  because they do not expire"
             .into(),
+        ..Default::default()
     });
 }
 

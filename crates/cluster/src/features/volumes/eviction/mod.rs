@@ -358,7 +358,7 @@ pub(super) fn trash_check(view: &View) -> Option<HealthCheck> {
             count(names.len(), "volume"),
             abbreviate(&names)
         ),
-        since_ms: None,
         action: "restore what you still need, and free space or add drives".into(),
+        ..Default::default()
     })
 }

@@ -3,7 +3,7 @@
 //! No latency is wrong by itself: 200 ms is normal for a busy hard disk. A drive is slow only if drives that do at
 //! least comparable work are many times faster. A hard disk is compared only with other hard disks.
 
-use crate::doctor::evidence::{Evidence, rebuild_plan};
+use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use api::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
 use errors::health_codes;
@@ -41,9 +41,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     });
     report.refine(&[health_codes::DRIVE_DOWN], |finding| {
         let Scope::Drive(id) = finding.scope else { return finding };
-        let plan = rebuild_plan(&finding.remedy);
         finding
-            .plan(plan)
             .remedy("replace the drive, unless it is only disconnected or still being mounted")
             .next(format!("blockctl drive replace {} DEVICE", drive_id(id)))
     });
@@ -210,7 +208,7 @@ fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
 }
 
 /// Tells an unbalanced drive from a cluster that needs more space.
-fn explain_usage(evidence: &Evidence, finding: Finding, drive: &Drive) -> Finding {
+fn explain_usage(evidence: &Evidence, mut finding: Finding, drive: &Drive) -> Finding {
     const MUCH_EMPTIER_PERCENT: u64 = 15;
     let Drive { path, node_name, .. } = drive;
     let usage = format!("{path} holds {} of {}", format_size(drive.used), format_size(drive.capacity));
@@ -222,11 +220,12 @@ fn explain_usage(evidence: &Evidence, finding: Finding, drive: &Drive) -> Findin
             && (has_spare_node || other.node == drive.node)
             && percent(other) + MUCH_EMPTIER_PERCENT <= percent(drive)
     };
-    let consequence = finding.remedy.split(':').next().unwrap_or_default().to_owned();
+    let consequence = std::mem::take(&mut finding.message.plan);
     if drive.grown_by > 0 {
         return finding
             .cause(format!("{usage}, and does not use {} of its device", format_size(drive.grown_by)))
             .remedy(format!("grow the drive; {consequence}"))
+            .operation(v1::RepairKind::GrowDrive)
             .next(format!("blockctl drive grow {}", drive_id(drive.id)));
     }
     match evidence.drives().map(|(other, _)| other).filter(is_target).min_by_key(|other| percent(other)) {
@@ -238,6 +237,7 @@ fn explain_usage(evidence: &Evidence, finding: Finding, drive: &Drive) -> Findin
                 percent(other)
             ))
             .remedy(format!("spread the replicas evenly; {consequence}"))
+            .operation(v1::RepairKind::Balance)
             .next("blockctl cluster balance"),
         None => finding
             .cause(format!("{usage}, and no drive that could take its replicas is much emptier"))

@@ -1,24 +1,29 @@
 //! Converts the leader's health checks and the problems that the nodes report about themselves.
 
-use crate::doctor::evidence::{Evidence, word_after};
+use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
-use api::v1::{Health, HealthCheck};
-use errors::health_codes;
-use proto::text::{approximate_duration, count, drive_id};
+use api::v1::{Health, HealthCheck, NodeProblem, NodeProblemKind, ProblemSubject};
+use errors::{ErrorCode, exit, health_codes};
+use proto::text::{approximate_duration, count};
 
 /// The age at which a request counts as stalled, as in `VOLUME_STALLED`.
 const STALLED_MS: u64 = 5000;
+/// The checks that the leader has derived with the same rules, from older tests.
+const DERIVED: [&str; 4] = [
+    health_codes::LINK_DOWN,
+    health_codes::LINK_MTU_MISMATCH,
+    health_codes::LINK_ONE_WAY,
+    health_codes::DRIVE_SLOW,
+];
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
-    // The leader has derived these checks with the same rules, from older tests.
-    let is_derived = |code: &str| code.starts_with("LINK_") || code == health_codes::DRIVE_SLOW;
-    let checks = evidence.checks().iter().filter(|check| !is_derived(&check.code));
-    report.findings.extend(checks.map(|check| convert(evidence, check)));
+    let checks = evidence.checks().iter().filter(|check| !DERIVED.contains(&check.code.as_str()));
+    report.findings.extend(checks.map(convert));
     report.refine(&[health_codes::KEYS_UNAVAILABLE, health_codes::KEYS_NOT_ON_ALL_METADS], |finding| {
         finding.next("blockctl key status")
     });
     report.refine(&[health_codes::NODE_CHECK_FAILED], |finding| match finding.scope.clone() {
-        Scope::Repository(name) if finding.summary.contains("there is no backup repository") => finding
+        Scope::Repository(name) if is_repository_missing(&finding) => finding
             .remedy("mount its file system; if the repository has moved, set its new location")
             .next(format!("blockctl repository set {name} --url URL")),
         _ => finding,
@@ -26,13 +31,14 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     check_requests(evidence, report);
     for examination in evidence.examinations.iter().flatten() {
         let name = evidence.node_name(examination.node);
-        examination
-            .problems
-            .iter()
-            .for_each(|line| add_problem(evidence, report, examination.node, &name, line));
+        for problem in &examination.problems {
+            add_problem(evidence, report, examination.node, &name, problem);
+        }
     }
     for local in evidence.local_nodes.iter().filter(|local| evidence.examination(local.node).is_none()) {
-        local.problems.iter().for_each(|line| add_problem(evidence, report, local.node, &local.name, line));
+        for problem in &local.problems {
+            add_problem(evidence, report, local.node, &local.name, problem);
+        }
     }
     if let Some(status) = &evidence.sample.status {
         let healthy = status.volumes.saturating_sub(status.volumes_unhealthy);
@@ -87,60 +93,42 @@ fn classify(code: &str) -> (Area, Rank) {
     }
 }
 
-fn drive_in(evidence: &Evidence, text: &str) -> Option<u64> {
-    evidence.drives().map(|(drive, _)| drive.id).find(|id| text.contains(&drive_id(*id)))
+/// Returns whether a node has found nothing at a repository's location. An invalid location and an unknown format have
+/// the same error code, but other exit codes.
+fn is_repository_missing(finding: &Finding) -> bool {
+    finding.check.as_ref().and_then(|check| check.error.as_ref()).is_some_and(|error| {
+        error.error_code() == ErrorCode::UNUSABLE_REPOSITORY && error.exit_code == u32::from(exit::NOT_FOUND)
+    })
 }
 
-/// Returns the volume that a text names. A snapshot counts as its volume.
-fn volume_in(text: &str) -> Option<Scope> {
-    Some(Scope::Volume(word_after("volume", text)?.split('@').next()?.into()))
-}
-
-/// Finds the object of a health check, which only its text names. The text may end with an error message that names
-/// other objects, so the code decides what to look for.
-fn scope_of(evidence: &Evidence, check: &HealthCheck) -> Option<Scope> {
-    let text = check.text.as_str();
-    let subject = text.split(": ").next()?;
-    let repository = |name: &str| Scope::Repository(name.into());
-    let metad = || word_after("metad", subject)?.parse().ok().map(Scope::Metad);
-    let node = || {
-        let name = word_after("node", subject)?;
-        evidence.nodes().find(|node| node.name == name).map(|node| Scope::Node(node.id))
-    };
-    match check.code.as_str() {
-        health_codes::VOLUME_STALLED
-        | health_codes::VOLUME_DAMAGED
-        | health_codes::SNAPSHOT_DAMAGED
-        | health_codes::REPLICA_DIFFERS
-        | health_codes::POLICY_LATE => volume_in(text),
-        health_codes::NODE_CHECK_FAILED | health_codes::BACKUP_JOB_WAITING => {
-            word_after("repository", subject).map(repository)
-        }
-        health_codes::BACKUP_FAILED => subject.strip_suffix(" failed")?.rsplit(' ').next().map(repository),
-        _ => drive_in(evidence, subject).map(Scope::Drive).or_else(node).or_else(metad),
+fn scope_of(subject: Option<&ProblemSubject>) -> Scope {
+    match subject {
+        // A failed backup also names its volume, but does not affect the volume's I/O.
+        Some(ProblemSubject { repository: Some(name), .. }) => Scope::Repository(name.clone()),
+        Some(ProblemSubject { volume: Some(name), .. }) => Scope::Volume(name.clone()),
+        Some(ProblemSubject { drive: Some(id), .. }) => Scope::Drive(*id),
+        Some(ProblemSubject { node: Some(id), .. }) => Scope::Node(*id),
+        Some(ProblemSubject { metad: Some(id), .. }) => Scope::Metad(*id),
+        _ => Scope::Cluster,
     }
 }
 
 /// Returns the part of a check's key that its scope does not provide.
 fn object_of(check: &HealthCheck) -> Option<&str> {
-    let subject = check.text.split(": ").next()?;
     match check.code.as_str() {
-        health_codes::NODE_CHECK_FAILED => subject.split_once(" cannot use ").map(|(_, need)| need),
-        health_codes::KEYS_NOT_ON_ALL_METADS => word_after("on", subject),
-        health_codes::TIER_FULL => word_after("the", subject),
-        health_codes::POLICY_LATE => Some(subject),
         // One check stands for all cases, and the case that it describes changes.
         health_codes::BACKUP_FAILED | health_codes::BACKUP_JOB_WAITING => Some(""),
-        _ => None,
+        _ => check.instance.as_deref(),
     }
 }
 
-fn convert(evidence: &Evidence, check: &HealthCheck) -> Finding {
+fn convert(check: &HealthCheck) -> Finding {
     let (area, rank) = classify(&check.code);
     let severity = if check.health() == Health::Err { Grade::Error } else { Grade::Warning };
     let mut finding = Finding::new(area, &check.code, check.text.clone())
         .graded(severity)
-        .about(rank, scope_of(evidence, check).unwrap_or(Scope::Cluster))
+        .about(rank, scope_of(check.subject.as_ref()))
+        .plan(&check.plan)
         .remedy(&check.action);
     finding.since_ms = check.since_ms;
     Finding { object: object_of(check).map(String::from), check: Some(check.clone()), ..finding }
@@ -178,32 +166,28 @@ fn check_requests(evidence: &Evidence, report: &mut Report) {
     report.areas.insert(Area::Attachments, summary);
 }
 
-/// Adds a line from a node's `/healthz` page, unless a finding already covers it.
-fn add_problem(evidence: &Evidence, report: &mut Report, node: u32, name: &str, line: &str) {
-    let drive = drive_in(evidence, line).map(Scope::Drive);
-    let is_same_drive =
-        |known: &&mut Finding| known.rank == Rank::Drive && Some(&known.scope) == drive.as_ref();
-    if let Some(known) = report.findings.iter_mut().find(is_same_drive) {
-        known.cause = line.into();
-        return;
-    }
-    let is_covered = match volume_in(line) {
-        Some(volume) => report.has(health_codes::VOLUME_STALLED, &volume),
-        None => line.starts_with("no metad") && !evidence.has_leader(),
+/// Adds a problem that a node reports about itself, unless a finding already covers it.
+fn add_problem(evidence: &Evidence, report: &mut Report, node: u32, name: &str, problem: &NodeProblem) {
+    let subject = scope_of(problem.subject.as_ref());
+    let (area, scope) = match problem.kind() {
+        NodeProblemKind::Drive => {
+            let is_same_drive = |known: &&mut Finding| known.rank == Rank::Drive && known.scope == subject;
+            if let Some(known) = report.findings.iter_mut().find(is_same_drive) {
+                known.cause.clone_from(&problem.text);
+                return;
+            }
+            (Area::Drives, subject)
+        }
+        NodeProblemKind::Volume if report.has(health_codes::VOLUME_STALLED, &subject) => return,
+        NodeProblemKind::Volume => {
+            let selected = evidence.volume.as_ref().filter(|volume| problem.branch == Some(volume.branch));
+            (Area::Attachments, selected.map_or(subject, |volume| Scope::Volume(volume.name.clone())))
+        }
+        NodeProblemKind::NoMetad if !evidence.has_leader() => return,
+        _ => (Area::Nodes, Scope::Node(node)),
     };
-    if is_covered {
-        return;
-    }
-    let branch =
-        evidence.volume.as_ref().filter(|v| word_after("branch", line) == Some(&v.branch.to_string()));
-    let (area, scope) = match volume_in(line).or(branch.map(|volume| Scope::Volume(volume.name.clone()))) {
-        Some(volume) => (Area::Attachments, volume),
-        None if line.starts_with("I/O") => (Area::Attachments, Scope::Cluster),
-        None if line.starts_with("drive") => (Area::Drives, drive.unwrap_or(Scope::Cluster)),
-        None => (Area::Nodes, Scope::Node(node)),
-    };
-    let finding = Finding::new(area, health_codes::NODE_PROBLEM, format!("Node {name} reports: {line}"))
-        .about(Rank::Symptom, scope);
+    let summary = format!("Node {name} reports: {}", problem.text);
+    let finding = Finding::new(area, health_codes::NODE_PROBLEM, summary).about(Rank::Symptom, scope);
     report
         .findings
         .push(super::nodes::show_log(evidence, finding, name).remedy("the node's log has the details"));

@@ -1,8 +1,8 @@
 //! Nodes that are down, or that have not examined themselves.
 
-use crate::doctor::evidence::{Evidence, host_of, is_refused, rebuild_plan, word_after};
+use crate::doctor::evidence::{Evidence, host_of, is_refused};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
-use api::v1::Node;
+use api::v1::{Node, NodeProblemKind, RepairKind};
 use errors::health_codes;
 use proto::text::format_size;
 
@@ -22,14 +22,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             match &*finding.code {
                 health_codes::NODE_DOWN => explain_down(evidence, finding, node),
                 health_codes::NODE_FLAPPING => show_log(evidence, finding, &node.name),
-                _ => {
-                    let next = match finding.remedy.starts_with("job ") {
-                        true => "blockctl job list".to_owned(),
-                        false => format!("blockctl node maintenance off {}", node.name),
-                    };
-                    Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding }
-                        .next(next)
-                }
+                _ => explain_maintenance(finding, node),
             }
         },
     );
@@ -86,14 +79,22 @@ pub fn show_log(evidence: &Evidence, finding: Finding, node: &str) -> Finding {
     }
 }
 
+fn explain_maintenance(finding: Finding, node: &Node) -> Finding {
+    let finding = Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding };
+    // A job that has begun the maintenance also ends it.
+    if finding.subject().is_some_and(|subject| subject.job.is_some()) {
+        finding.operation(RepairKind::ShowJobs).next("blockctl job list")
+    } else {
+        finding.next(format!("blockctl node maintenance off {}", node.name))
+    }
+}
+
 /// Tells from the other nodes' attempts to connect whether the process, the host or the network has failed.
 fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
     let Node { name, data_address, .. } = node;
-    let plan = rebuild_plan(&finding.remedy);
-    let finding = finding.plan(plan);
     if let Some(examination) = evidence.examination(node.id) {
-        if let Some(hung) = examination.problems.iter().find(|line| line.starts_with("the event loop")) {
-            let finding = finding.cause(format!("its blockd is running, but {hung}"));
+        if let Some(hung) = examination.problems.iter().find(|one| one.kind() == NodeProblemKind::EventLoop) {
+            let finding = finding.cause(format!("its blockd is running, but {}", hung.text));
             return show_log(
                 evidence,
                 finding.remedy("save its log and the kernel log, and restart blockd"),
@@ -127,7 +128,7 @@ fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
     let finding = finding.cause(cause).remedy(remedy);
     let silent = evidence.checks().iter().filter(|check| check.code == health_codes::METAD_DOWN);
     let metad = silent
-        .filter_map(|check| word_after("metad", &check.text)?.parse::<u64>().ok())
+        .filter_map(|check| check.subject.as_ref()?.metad)
         .find(|id| evidence.node_beside(*id).is_some_and(|beside| beside.id == node.id));
     match (evidence.is_dev, is_stopped, metad) {
         (true, _, None) => finding.next(format!("blockctl dev start {name}")),

@@ -43,9 +43,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             let name = evidence.metad_name(voter.id);
             let reason = reason(evidence, voter);
             report.gaps.push(format!("The clock and certificate of the metad on {name}: {reason}"));
-            let at = format!(" at {} ", voter.address);
             report.refine(&[health_codes::METAD_DOWN], |finding| {
-                if finding.summary.contains(&at) {
+                if finding.scope == Scope::Metad(voter.id) {
                     start(evidence, finding.cause(reason), &[voter])
                 } else {
                     finding

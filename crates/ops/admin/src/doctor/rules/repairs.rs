@@ -1,13 +1,13 @@
 //! Names the operation that removes each problem, so that a program can offer it.
 
-use crate::doctor::evidence::{Evidence, word_after};
+use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Finding, Scope};
 use api::v1::{Repair, RepairKind};
 use errors::health_codes as codes;
 use proto::text::drive_id;
 
 pub fn repair(evidence: &Evidence, finding: &Finding) -> Repair {
-    let kind = kind(finding);
+    let kind = finding.operation.unwrap_or_else(|| kind(finding));
     let mut repair = Repair { kind: kind.into(), ..Repair::default() };
     match &finding.scope {
         Scope::Node(id) => repair.node = evidence.node_name(*id),
@@ -19,17 +19,16 @@ pub fn repair(evidence: &Evidence, finding: &Finding) -> Repair {
         Scope::Repository(name) => repair.repository.clone_from(name),
         _ => {}
     }
-    if kind == RepairKind::BackUp && finding.summary.starts_with("The backup of volume ") {
-        repair.volume = word_after("volume", &finding.summary).unwrap_or_default().into();
+    // The scope of a failed backup is its repository, but a new attempt needs the volume too.
+    if let Some(volume) = finding.subject().and_then(|subject| subject.volume.as_ref()) {
+        repair.volume.clone_from(volume);
     }
     repair
 }
 
 fn kind(finding: &Finding) -> RepairKind {
     match (finding.code.as_str(), &finding.scope) {
-        // The rule for a full drive has chosen between growing, balancing and adding.
-        _ if finding.next_command.starts_with("blockctl drive grow") => RepairKind::GrowDrive,
-        _ if finding.next_command == "blockctl cluster balance" => RepairKind::Balance,
+        (codes::DRIVE_GROWN, Scope::Drive(_)) => RepairKind::GrowDrive,
         (
             codes::DRIVE_USAGE_HIGH
             | codes::DRIVE_NEARLY_FULL
@@ -54,7 +53,6 @@ fn kind(finding: &Finding) -> RepairKind {
             Scope::Drive(_),
         ) => RepairKind::ReplaceDrive,
         (codes::METAD_FEW, _) => RepairKind::AddHost,
-        (codes::NODE_MAINTENANCE, _) if finding.next_command == "blockctl job list" => RepairKind::ShowJobs,
         (codes::NODE_MAINTENANCE, Scope::Node(_)) => RepairKind::EndMaintenance,
         (codes::NODE_CHECK_FAILED, Scope::Repository(_)) => RepairKind::EditRepository,
         (codes::BACKUP_FAILED, Scope::Repository(_)) => RepairKind::BackUp,

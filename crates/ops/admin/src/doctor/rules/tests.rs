@@ -4,6 +4,7 @@ use super::diagnose;
 use crate::doctor::evidence::{Evidence, Metad};
 use api::v1::*;
 use errors::{ErrorCode, Failure};
+use proto::{DriveId, NodeId};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const DAY_MS: u64 = 86_400_000;
@@ -72,6 +73,14 @@ impl Evidence {
         self.sample.status.as_mut().unwrap().checks.push(check);
     }
 
+    /// Adds a check whose text does not name its subject, because the rules must not depend on the wording.
+    fn add_about(&mut self, health: Health, code: &str, subject: ProblemSubject) -> &mut HealthCheck {
+        self.add_check(health, code, "Node h4 mentions volume other, metad 1 and drive 0000000000000004");
+        let check = self.sample.status.as_mut().unwrap().checks.last_mut().unwrap();
+        check.subject = Some(subject);
+        check
+    }
+
     fn result_of(&mut self, node: u32) -> &mut NodeExamination {
         self.examinations.iter_mut().flatten().find(|examination| examination.node == node).unwrap()
     }
@@ -83,7 +92,7 @@ impl Evidence {
     fn mark_down(&mut self, node: u32) {
         self.sample.nodes[node as usize - 1].node.as_mut().unwrap().up = false;
         self.add_check(Health::Warn, "VOLUME_DEGRADED", "1 volume degraded");
-        self.add_check(Health::Warn, "NODE_DOWN", &format!("Node h{node} is down"));
+        self.add_about(Health::Warn, "NODE_DOWN", ProblemSubject::of_node(NodeId(node)));
     }
 
     fn kill(&mut self, node: u32, error: &str) {
@@ -160,11 +169,7 @@ fn a_healthy_cluster_has_no_findings() {
 #[test]
 fn a_dead_node_is_blamed_instead_of_its_links_or_its_volumes() {
     let mut evidence = healthy();
-    evidence.add_check(
-        Health::Err,
-        "VOLUME_STALLED",
-        "I/O of volume web on node h1 is stalled: no connection",
-    );
+    evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web"));
     evidence.kill(2, REFUSED);
     assert_eq!(evidence.codes(), ["NODE_DOWN", "VOLUME_STALLED", "VOLUME_DEGRADED"]);
     assert_eq!(next(&evidence.verdict()), (Some("h2"), "systemctl start blockd"));
@@ -181,7 +186,8 @@ fn a_dead_node_is_blamed_instead_of_its_links_or_its_volumes() {
 fn a_hung_event_loop_is_the_cause_of_a_node_that_is_down() {
     let mut evidence = healthy();
     evidence.mark_down(2);
-    evidence.result_of(2).problems = vec!["the event loop is not responding".into()];
+    evidence.result_of(2).problems =
+        vec![NodeProblem::new(NodeProblemKind::EventLoop, "the event loop is not responding")];
     assert_eq!(evidence.verdict().cause, "its blockd is running, but the event loop is not responding");
 }
 
@@ -218,7 +224,7 @@ fn the_links_of_a_host_with_a_wrong_mtu_are_one_finding() {
     assert!(evidence.verdict().cause.starts_with("the MTU is 9000 on h1 and 1500 on h4"));
 
     let mut evidence = healthy();
-    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web on node h1 is stalled");
+    evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web"));
     evidence.link(3, 2).large_error = "timed out".into();
     assert_eq!(evidence.codes(), ["LINK_MTU_MISMATCH", "VOLUME_STALLED"]);
     assert_eq!(next(&evidence.verdict()), (Some("h3"), "ping -c 3 -M do -s 8972 10.0.0.2"));
@@ -277,7 +283,7 @@ fn a_drive_is_slow_only_against_drives_with_comparable_load() {
 fn a_slow_drive_comes_before_its_symptoms_and_an_unrelated_warning_after_them() {
     let mut evidence = healthy();
     evidence.users = vec![User { name: "ann".into(), expires_ms: NOW_MS + DAY_MS, ..Default::default() }];
-    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web on node h1 is stalled");
+    evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web"));
     assert_eq!(evidence.codes(), ["VOLUME_STALLED", "CERTIFICATE_EXPIRING"]);
     evidence.result_of(3).drives[0].read_seconds = Some(0.1);
     assert_eq!(evidence.codes(), ["DRIVE_SLOW", "VOLUME_STALLED", "CERTIFICATE_EXPIRING"]);
@@ -290,13 +296,14 @@ fn a_slow_drive_comes_before_its_symptoms_and_an_unrelated_warning_after_them() 
 fn a_full_drive_is_balanced_only_if_its_replicas_can_move() {
     let mut evidence = healthy();
     evidence.sample.drives[0].drive.as_mut().unwrap().used = 91;
-    evidence.add_check(Health::Err, "DRIVE_NEARLY_FULL", "Drive 0000000000000001 on node h1 is 91% full");
+    evidence.add_about(Health::Err, "DRIVE_NEARLY_FULL", ProblemSubject::of_drive(DriveId(1)));
     assert_eq!(next(&evidence.verdict()), (Some("h1"), "blockctl drive add DEVICE"));
     let free_after_node_loss = Some(-5);
     let days_until_full = Some(3.0);
     evidence.sample.capacity =
         Some(CapacitySummary { free_after_node_loss, days_until_full, ..Default::default() });
     assert_eq!(next(&evidence.verdict()), (None, "blockctl cluster balance"));
+    assert_eq!(evidence.verdict().repair.unwrap().kind(), RepairKind::Balance);
     assert_eq!(evidence.codes(), ["DRIVE_NEARLY_FULL", "CLUSTER_FILLING_UP", "CLUSTER_NO_REBUILD_SPACE"]);
 }
 
@@ -345,13 +352,16 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
 #[test]
 fn a_nodes_own_problems_explain_known_findings_or_become_new_ones() {
     let mut evidence = healthy();
-    evidence.add_check(Health::Warn, "DRIVE_DOWN", "Drive 0000000000000002 on node h2 has failed");
+    evidence.add_about(Health::Warn, "DRIVE_DOWN", ProblemSubject::of_drive(DriveId(2)));
     evidence.add_check(Health::Warn, "SOMETHING_NEW", "A check of a newer release");
     let lines = [
         "drive /dev/sdb (0000000000000002) is not serving: I/O error",
         "volume db has been waiting to attach",
     ];
-    evidence.result_of(2).problems = lines.map(String::from).into();
+    evidence.result_of(2).problems = vec![
+        NodeProblem::new(NodeProblemKind::Drive, lines[0]).about(ProblemSubject::of_drive(DriveId(2))),
+        NodeProblem::new(NodeProblemKind::Volume, lines[1]).about(ProblemSubject::of_volume("db")),
+    ];
     assert_eq!(evidence.codes(), ["DRIVE_DOWN", "NODE_PROBLEM", "SOMETHING_NEW"]);
     assert_eq!(evidence.verdict().cause, lines[0]);
 }
@@ -362,12 +372,12 @@ fn problems_off_a_volumes_path_are_not_its_verdict() {
     evidence.select_volume(1);
     evidence.kill(4, REFUSED);
     evidence.drop_packets(2, 3);
-    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web2 on node h1 is stalled");
+    evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web2"));
     let report = diagnose(&evidence);
     assert_eq!((report.findings.len(), report.elsewhere.len(), report.ok), (0, 4, true));
 
     evidence.link(1, 3).large_error = "timed out".into();
-    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web@monday on node h1 is stalled");
+    evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web@monday"));
     assert_eq!(evidence.codes(), ["LINK_MTU_MISMATCH", "VOLUME_STALLED"]);
     evidence.parents = vec![Volume {
         shares: vec![DriveShare { node: 4, drive: 4, chunks: 1, ..Default::default() }],
@@ -412,19 +422,20 @@ fn a_drive_on_an_enlarged_device_is_to_be_grown() {
     for code in ["DRIVE_GROWN", "DRIVE_FULL"] {
         let mut evidence = healthy();
         evidence.sample.drives[1].drive.as_mut().unwrap().grown_by = 100;
-        evidence.add_check(Health::Warn, code, "Drive 0000000000000002 on node h2");
+        evidence.add_about(Health::Warn, code, ProblemSubject::of_drive(DriveId(2)));
         assert_eq!(diagnose(&evidence).findings[0].next_command, "blockctl drive grow 0000000000000002");
+        assert_eq!(evidence.verdict().repair.unwrap().kind(), RepairKind::GrowDrive);
     }
 }
 
 #[test]
 fn a_lost_host_explains_its_metad_but_not_that_of_another_host() {
     let mut evidence = healthy();
-    evidence.add_check(Health::Warn, "METAD_DOWN", "metad 2 at 10.0.0.2:7400 is not responding");
-    evidence.add_check(Health::Warn, "METAD_DOWN", "metad 3 at 10.0.0.3:7400 is not responding");
+    evidence.add_about(Health::Warn, "METAD_DOWN", ProblemSubject::of_metad(2));
+    evidence.add_about(Health::Warn, "METAD_DOWN", ProblemSubject::of_metad(3));
     evidence.kill(3, REFUSED);
-    evidence.sample.status.as_mut().unwrap().checks[3].action =
-        "no other node has capacity: add a node, or start h3".into();
+    evidence.sample.status.as_mut().unwrap().checks[3].plan =
+        "its replicas are not rebuilt, because no other node has capacity".into();
     assert_eq!(
         evidence.chain(),
         ["NODE_DOWN/h3", "+VOLUME_DEGRADED", "+METAD_DOWN/metad 3", "METAD_DOWN/metad 2"]
@@ -459,24 +470,46 @@ fn a_node_that_has_returned_since_the_tests_is_no_broken_link() {
 
 #[test]
 fn a_repository_explains_its_own_backups_and_keeps_its_key() {
-    for (nodes, repository, failed) in
-        [("Node h1", "nas", "+BACKUP_FAILED"), ("Nodes h1, h2", "s3", "BACKUP_FAILED")]
-    {
+    for (repository, failed) in [("nas", "+BACKUP_FAILED"), ("s3", "BACKUP_FAILED")] {
         let mut evidence = healthy();
         evidence.add_check(Health::Warn, "METAD_FEW", "the cluster has only 2 of the 3 metads");
-        evidence.add_check(
-            Health::Warn,
-            "NODE_CHECK_FAILED",
-            &format!("{nodes} cannot use repository nas: gone"),
-        );
-        let text = format!("The backup of volume web to {repository} failed: node h1 is busy");
-        evidence.add_check(Health::Warn, "BACKUP_FAILED", &text);
+        let lack =
+            evidence.add_about(Health::Warn, "NODE_CHECK_FAILED", ProblemSubject::of_repository("nas"));
+        lack.instance = Some("repository nas".into());
+        let subject =
+            ProblemSubject { volume: Some("web".into()), ..ProblemSubject::of_repository(repository) };
+        evidence.add_about(Health::Warn, "BACKUP_FAILED", subject);
         assert_eq!(evidence.chain(), ["NODE_CHECK_FAILED/repository nas", failed, "METAD_FEW"]);
         let repair = evidence.status().problems[1].repair.clone().unwrap();
         assert_eq!(
             (repair.kind(), &*repair.volume, &*repair.repository),
             (RepairKind::BackUp, "web", repository)
         );
+    }
+}
+
+#[test]
+fn only_a_missing_repository_may_have_moved() {
+    for (exit, command) in [
+        (errors::exit::NOT_FOUND, "blockctl repository set nas --url URL"),
+        (errors::exit::PRECONDITION, "blockctl explain NODE_CHECK_FAILED"),
+    ] {
+        let mut evidence = healthy();
+        let lack =
+            evidence.add_about(Health::Warn, "NODE_CHECK_FAILED", ProblemSubject::of_repository("nas"));
+        lack.error = Some(Failure::new(ErrorCode::UNUSABLE_REPOSITORY, "unusable").with_exit(exit).into());
+        assert_eq!(evidence.verdict().next_command, command);
+    }
+}
+
+#[test]
+fn the_maintenance_of_a_job_is_left_to_that_job() {
+    for (job, kind) in [(Some(7), RepairKind::ShowJobs), (None, RepairKind::EndMaintenance)] {
+        let mut evidence = healthy();
+        let subject = ProblemSubject { job, ..ProblemSubject::of_node(NodeId(2)) };
+        evidence.add_about(Health::Warn, "NODE_MAINTENANCE", subject);
+        let repair = evidence.verdict().repair.unwrap();
+        assert_eq!((repair.kind(), &*repair.node), (kind, "h2"));
     }
 }
 

@@ -23,12 +23,8 @@ pub fn is_outage(problem: &Problem) -> bool {
 /// Describes the failure of this metad to reach a leader.
 #[must_use]
 pub fn outage(check: HealthCheck) -> Problem {
-    let HealthCheck { code, text, action, .. } = check;
-    // The list of metads would not fit into a mail's subject.
-    let (text, details) = match text.split_once("; ") {
-        Some((summary, metads)) => (summary.to_owned(), vec![format!("Details: {metads}")]),
-        None => (text, Vec::new()),
-    };
+    let HealthCheck { code, text, action, details, .. } = check;
+    let details = vec![format!("Details: {details}")];
     Problem { key: code.clone(), code, is_error: true, text, action, details, ..Problem::default() }
 }
 
