@@ -6182,9 +6182,9 @@ pub struct Snapshot {
     /// protected.
     #[prost(uint64, tag = "10")]
     pub protect_until_ms: u64,
-    /// Names of the clones that depend on it.
-    #[prost(string, repeated, tag = "11")]
-    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The clones that depend on it.
+    #[prost(message, repeated, tag = "11")]
+    pub clones: ::prost::alloc::vec::Vec<Relative>,
     /// Number of drives that have not confirmed the volume's latest retention list.
     #[prost(uint32, tag = "12")]
     pub unconfirmed: u32,
@@ -6215,6 +6215,39 @@ impl ::prost::Name for Snapshot {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Snapshot".into()
+    }
+}
+/// A clone, or the parent of a clone.
+#[derive(PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Relative {
+    /// Name of the volume. If it is in the trash or not adopted, another volume may have the same name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// For a parent, the name of the snapshot or the rewind point, if it has one.
+    #[prost(string, optional, tag = "2")]
+    pub snapshot: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the volume is in the trash.
+    #[prost(bool, tag = "3")]
+    pub in_trash: bool,
+    /// Whether the volume is outside the caller's project. No other field is set then.
+    #[prost(bool, tag = "4")]
+    pub hidden: bool,
+    /// The id of its branch, if a rollback has replaced that branch.
+    #[prost(uint64, optional, tag = "5")]
+    pub replaced_branch: ::core::option::Option<u64>,
+    /// The id of its branch, if it was found on the drives after a restore of the metadata and is not adopted yet.
+    #[prost(uint64, optional, tag = "6")]
+    pub found_branch: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Relative {
+    const NAME: &'static str = "Relative";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Relative".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Relative".into()
     }
 }
 /// A list of snapshots.
@@ -6587,10 +6620,10 @@ pub struct Volume {
     /// Names of the volume's snapshots, oldest first.
     #[prost(string, repeated, tag = "20")]
     pub snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// For a clone, the snapshot or earlier volume state from which unwritten blocks are read. If empty,
+    /// For a clone, the snapshot or earlier volume state from which unwritten blocks are read. If unset,
     /// unwritten blocks read as zeroes.
-    #[prost(string, tag = "21")]
-    pub parent: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "21")]
+    pub parent: ::core::option::Option<Relative>,
     /// For a clone, the lowest number of replicas of the data that it reads from its parents.
     #[prost(uint32, optional, tag = "71")]
     pub inherited_copies: ::core::option::Option<u32>,
@@ -7332,7 +7365,7 @@ impl ::prost::Name for Trash {
     }
 }
 /// A deleted volume that can still be restored.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TrashedVolume {
     /// Volume id.
     #[prost(uint64, tag = "1")]
@@ -7352,9 +7385,9 @@ pub struct TrashedVolume {
     /// When the volume will be erased, in Unix milliseconds, unless clones still depend on it.
     #[prost(uint64, tag = "6")]
     pub until_ms: u64,
-    /// Names of the clones that depend on it.
-    #[prost(string, repeated, tag = "7")]
-    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The clones that depend on it.
+    #[prost(message, repeated, tag = "7")]
+    pub clones: ::prost::alloc::vec::Vec<Relative>,
     /// The Kubernetes claim that the volume had, as `NAMESPACE/NAME`. Empty if it had none.
     #[prost(string, tag = "18")]
     pub claim: ::prost::alloc::string::String,
@@ -7489,8 +7522,8 @@ pub struct VolumeSpace {
     #[prost(uint64, tag = "17")]
     pub reclaimable_all: u64,
     /// For a clone, its parent. Inherited data counts towards the parent.
-    #[prost(string, tag = "18")]
-    pub parent: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "18")]
+    pub parent: ::core::option::Option<Relative>,
     /// Space that only the rewind history references. It includes the space that garbage collection has yet to free,
     /// which is then not reported separately. The other amounts are as if the history had expired, except for the totals.
     #[prost(uint64, tag = "21")]
@@ -7510,7 +7543,7 @@ impl ::prost::Name for VolumeSpace {
     }
 }
 /// Space usage of one snapshot, in bytes of one copy.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotSpace {
     /// Snapshot name without the volume name. Empty for an unnamed state that is retained for a clone.
     #[prost(string, tag = "1")]
@@ -7530,9 +7563,9 @@ pub struct SnapshotSpace {
     /// Space that deleting only this snapshot would free. It is 0 if a clone depends on the snapshot.
     #[prost(uint64, tag = "6")]
     pub freed_by_delete: u64,
-    /// Names of the clones that depend on it.
-    #[prost(string, repeated, tag = "7")]
-    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The clones that depend on it.
+    #[prost(message, repeated, tag = "7")]
+    pub clones: ::prost::alloc::vec::Vec<Relative>,
     /// True if the volume was rolled back to this snapshot and depends on it.
     #[prost(bool, tag = "8")]
     pub rollback_base: bool,

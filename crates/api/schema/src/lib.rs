@@ -38,6 +38,7 @@ pub mod placement;
 pub mod properties;
 pub mod reflect;
 pub mod refusal;
+mod relative;
 pub mod request;
 pub mod roles;
 mod schedules;

@@ -301,7 +301,7 @@ impl Move {
         if !placement.inherited_pools.is_empty() {
             eprintln!(
                 "The data that {name} reads from {} stays in pool {}. To move it too, run: blockctl volume flatten {name}",
-                volume.parent,
+                volume.parent.unwrap_or_default(),
                 placement.inherited_pools.join(", ")
             );
         }

@@ -391,7 +391,7 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
     });
     let json = Value::from_iter(snapshots.iter().map(|snapshot| to_json(snapshot, usage.get(snapshot))));
     Ok(usage.flag_incomplete(Output::new(
-        "snapshot.list/2",
+        "snapshot.list/3",
         json!({"snapshots": json}),
         table(&header, rows),
     )))
@@ -453,7 +453,7 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
         ("ID", hex::encode(&snapshot.id)),
         ("Unconfirmed on", text_if(snapshot.unconfirmed > 0, count(snapshot.unconfirmed, "drive"))),
     ]);
-    Output::new("snapshot.show/2", to_json(snapshot, usage), text)
+    Output::new("snapshot.show/3", to_json(snapshot, usage), text)
 }
 
 async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Result<Output> {

@@ -20,7 +20,7 @@ pub struct Snapshot {
     volume_id: String,
     pub name: String,
     pub size: u64,
-    pub clones: Vec<String>,
+    pub clones: Vec<meta::Relative>,
     /// Whether it belongs to a group snapshot, whose id is then `name`.
     is_in_group: bool,
     sealed: bool,

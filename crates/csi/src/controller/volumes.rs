@@ -211,15 +211,15 @@ impl NewVolume {
 
     async fn is_source_of(&self, cluster: &Cluster, existing: &meta::Volume) -> Result<bool> {
         // If the source has been deleted since, any clone is accepted. Refusing would leak the volume.
-        let is_clone = !existing.parent.is_empty();
+        let is_clone = existing.parent.is_some();
         Ok(match &self.source {
             None => !is_clone,
             Some(Source::Volume(source)) => {
-                existing.parent.split(['@', ' ']).next() == Some(&source.volume_id)
+                existing.parent.as_ref().is_some_and(|parent| parent.name == source.volume_id)
                     || is_clone && found(cluster.volume(&source.volume_id).await)?.is_none()
             }
             Some(Source::Snapshot(source)) => found(snapshots::find(cluster, &source.snapshot_id).await)?
-                .map_or(is_clone, |snapshot| snapshot.clones.contains(&self.name)),
+                .map_or(is_clone, |snapshot| snapshot.clones.contains(&meta::Relative::named(&self.name))),
         })
     }
 }

@@ -84,6 +84,21 @@ export function timestamp(ms) {
 }
 
 /**
+ * Names a clone or a parent, with a remark if it is not the volume that now has its name.
+ * @param {Api.Relative} relative
+ */
+export function relativeName(relative) {
+  if (relative.hidden) return '(outside the project)';
+  const name = relative.snapshot ? `${relative.name}@${relative.snapshot}` : relative.name;
+  if (relative.in_trash) return `${name} (in the trash)`;
+  if (relative.found_branch) return `${name} (b${relative.found_branch}, not adopted)`;
+  if (relative.replaced_branch && !relative.snapshot) {
+    return `${name} (b${relative.replaced_branch}, before a rollback)`;
+  }
+  return name;
+}
+
+/**
  * Capitalizes a message from the server, unless it starts with the name of a program.
  * @param {string} text
  */

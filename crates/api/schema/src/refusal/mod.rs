@@ -17,6 +17,7 @@ pub use records::RecordRefusal;
 
 use crate::access::AccessRefusal;
 use crate::catalog::CatalogRefusal;
+use crate::v1::Relative;
 use errors::{ErrorCode, Failure};
 use proto::compat::{Build, FeatureLevel};
 use proto::names::NameError;
@@ -254,9 +255,9 @@ errors::refusals! {
             fix: "start the nodes that are down; see blockctl node list",
         }
         /// These clones read from the volume and have more than `copies` copies.
-        ClonesNeedCopies { name: String, copies: u8, clones: Vec<String> } => CLONES_NEED_COPIES {
+        ClonesNeedCopies { name: String, copies: u8, clones: Vec<Relative> } => CLONES_NEED_COPIES {
             message: format!("Volume {name} has clones that need more than copies={copies}"),
-            cause: format!("these volumes have more copies and read from it: {}", abbreviate(clones)),
+            cause: format!("these volumes have more copies and read from it: {}", clone_names(clones)),
             fix: format!("blockctl volume flatten CLONE, or: blockctl volume set CLONE copies={copies}"),
         }
         /// A planned drive became unusable before the command was applied. The request can be retried.
@@ -396,9 +397,9 @@ errors::refusals! {
             fix: format!("delete them, or: blockctl volume delete {name} --with-snapshots"),
         }
         /// The snapshot or volume cannot be deleted because clones depend on it.
-        HasClones { name: String, clones: Vec<String> } => HAS_CLONES {
+        HasClones { name: String, clones: Vec<Relative> } => HAS_CLONES {
             message: format!("{} {name} has clones", if name.contains('@') { "Snapshot" } else { "Volume" }),
-            cause: format!("these volumes depend on its data: {}", abbreviate(clones)),
+            cause: format!("these volumes depend on its data: {}", clone_names(clones)),
             fix: match adoption_advice(clones) {
                 Some(advice) => advice.into(),
                 None if name.contains('@') => {
@@ -621,9 +622,9 @@ errors::refusals! {
             fix: format!("blockctl recovery adopt {branch}"),
         }
         /// Like `HasClones`, for a volume in the trash.
-        TrashedHasClones { name: String, clones: Vec<String> } => HAS_CLONES {
+        TrashedHasClones { name: String, clones: Vec<Relative> } => HAS_CLONES {
             message: format!("Volume {name} in the trash has clones"),
-            cause: format!("these volumes depend on its data: {}", abbreviate(clones)),
+            cause: format!("these volumes depend on its data: {}", clone_names(clones)),
             fix: adoption_advice(clones).unwrap_or(
                 "it is purged automatically once its clones are gone: delete them, or run blockctl volume \
                  flatten CLONE (for a clone in the trash: blockctl volume purge CLONE)",
@@ -671,9 +672,13 @@ fn first_volume(names: &[String]) -> &str {
     names.first().and_then(|name| name.split(['@', ' ']).next()).unwrap_or("VOL")
 }
 
+fn clone_names(clones: &[Relative]) -> String {
+    abbreviate(&Vec::from_iter(clones.iter().map(Relative::to_string)))
+}
+
 /// Returns the remedy if one of the clones was found after a metadata restore.
-fn adoption_advice(clones: &[String]) -> Option<&'static str> {
-    clones.iter().any(|clone| clone.contains("not adopted")).then_some(
+fn adoption_advice(clones: &[Relative]) -> Option<&'static str> {
+    clones.iter().any(|clone| clone.found_branch.is_some()).then_some(
         "a volume that is not adopted may be the only copy of newer data: look at it first with blockctl \
          drive list --orphans, and adopt it with blockctl recovery adopt BRANCH --as NAME",
     )

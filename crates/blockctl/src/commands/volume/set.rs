@@ -156,8 +156,9 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
     if copies > before.copies {
         lines.push(format!("The new replicas are filled in the background: blockctl volume wait {name}"));
     }
-    if let Some(inherited) = inherited_copies.filter(|inherited| *inherited < copies) {
-        let parent = &after.parent;
+    if let Some(inherited) = inherited_copies.filter(|inherited| *inherited < copies)
+        && let Some(parent) = &after.parent
+    {
         let replicas = count(inherited, "replica");
         lines.push(format!(
             "The data that it reads from {parent} has only {replicas}: blockctl volume flatten {name}"

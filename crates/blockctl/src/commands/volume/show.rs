@@ -108,7 +108,7 @@ impl Show {
         let volume = detail.volume.get_or_insert_default();
         rewind::add_cost(&control, volume).await;
         let text = to_text(volume);
-        Ok(Output::new("volume.show/2", json::of(&detail), text))
+        Ok(Output::new("volume.show/3", json::of(&detail), text))
     }
 }
 
@@ -216,7 +216,7 @@ fn to_text(volume: &v1::Volume) -> String {
                 format!("some blocks are bad on every replica; see blockctl volume recover {}", volume.name),
             ),
         ),
-        ("Parent", volume.parent.clone()),
+        ("Parent", volume.parent.as_ref().map(ToString::to_string).unwrap_or_default()),
         ("Rewind", volume.rewind.as_ref().map(rewind::history_text).unwrap_or_default()),
         ("Policies", list(&volume.policies)),
         ("Quota", quota.unwrap_or_default()),

@@ -78,7 +78,11 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
         ("Referenced", referenced_text(space.referenced, space.exclusive)),
         (
             "Parent",
-            text_if(!space.parent.is_empty(), format!("{} (its data is not counted here)", space.parent)),
+            space
+                .parent
+                .as_ref()
+                .map(|parent| format!("{parent} (its data is not counted here)"))
+                .unwrap_or_default(),
         ),
         ("Used", per_replica(space.allocated, space.allocated_all)),
         ("Rewind", text_if(space.history_all > 0, per_replica(space.history, space.history_all))),
@@ -105,7 +109,7 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
 
     let complete = space.chunks_missing == 0 && missing == 0;
 
-    Output::new("volume.space/2", json::of(space), text).fail_unless(complete)
+    Output::new("volume.space/3", json::of(space), text).fail_unless(complete)
 }
 
 /// Formats referenced bytes with their exclusive and shared parts.
@@ -117,8 +121,8 @@ pub fn referenced_text(referenced: u64, exclusive: u64) -> String {
 
 /// Lists the volumes that read from a snapshot: its clones, and its own volume after a rollback.
 pub fn required_by(snapshot: &v1::SnapshotSpace) -> String {
-    let own_volume = snapshot.rollback_base.then_some("the volume itself");
-    list(&snapshot.clones.iter().map(String::as_str).chain(own_volume).collect::<Vec<_>>())
+    let own_volume = snapshot.rollback_base.then(|| "the volume itself".to_owned());
+    list(&snapshot.clones.iter().map(ToString::to_string).chain(own_volume).collect::<Vec<_>>())
 }
 
 /// Returns the cells of the columns EXCLUSIVE, SHARED and FREES.
@@ -172,7 +176,7 @@ mod tests {
                 referenced: 3 << 16,
                 exclusive,
                 freed_by_delete,
-                clones: clones.iter().map(ToString::to_string).collect(),
+                clones: clones.iter().copied().map(v1::Relative::named).collect(),
                 rollback_base,
             };
         v1::VolumeSpace {

@@ -136,7 +136,7 @@ fn format_trash(volumes: &[v1::TrashedVolume]) -> Output {
         "RETAINED UNTIL" => format_date(volume.until_ms),
         "REQUIRED BY" => list(&volume.clones),
     });
-    Output::new("volume.trash/1", json::of(&v1::Trash { volumes: volumes.to_vec() }), text)
+    Output::new("volume.trash/2", json::of(&v1::Trash { volumes: volumes.to_vec() }), text)
 }
 
 #[cfg(test)]
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn the_trash_lists_the_expiry_and_the_clones_that_delay_it() {
-        let clones = vec!["c1".into(), "c2".into()];
+        let clones = vec![v1::Relative::named("c1"), v1::Relative::named("c2")];
         let volume = v1::TrashedVolume { id: 12, until_ms: 1_795_316_645_000, clones, ..Default::default() };
         let Output { text, json, .. } = format_trash(&[volume]);
         assert!(text.contains("v12") && text.contains("2026-11-22T03:04:05Z  c1, c2"), "{text}");

@@ -10,7 +10,7 @@ use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::work::{Unit, ViewMap};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::v1::{Marks, SnapshotPurpose};
+use schema::v1::{Marks, Relative, SnapshotPurpose};
 use std::collections::BTreeMap;
 
 type SnapshotKey = (BranchId, Generation);
@@ -76,15 +76,15 @@ impl MetaState {
         self.snapshots.get(&view).is_some_and(|row| row.rewind.is_some())
     }
 
-    /// Returns the names of the other volumes that are cloned from this generation.
+    /// Returns the other volumes that are cloned from this generation.
     ///
     /// A volume that was rolled back to its own snapshot is not listed. Its parent link retains the
     /// generation, so the snapshot may be deleted.
-    pub fn clones_of(&self, key: SnapshotKey) -> Vec<String> {
+    pub fn clones_of(&self, key: SnapshotKey) -> Vec<Relative> {
         let own = self.branches.get(&key.0).map(|b| b.volume);
         let forks = self.index.forks.get(&key).into_iter().flatten();
         let others = forks.filter(|b| self.branches.get(b).map(|b| b.volume) != own);
-        let known = others.map(|b| self.branch_name(*b));
+        let known = others.map(|b| self.relative(*b));
         known.chain(self.found_clones(key.0, Some(key.1))).collect()
     }
 
@@ -102,12 +102,10 @@ impl MetaState {
         format!("{volume}@{}", s.name)
     }
 
-    /// Returns `volume@snapshot`, or only the volume's name if the generation has no visible snapshot.
-    pub fn point_name(&self, branch: BranchId, generation: Generation) -> String {
-        match self.snapshots.get(&(branch, generation)) {
-            Some(s) if !s.is_fork_point() => self.snapshot_name(branch, generation),
-            _ => self.branch_name(branch),
-        }
+    /// Describes the level from which a clone reads. A fork point has no name that a user could give.
+    pub fn parent_view(&self, level: Level) -> Relative {
+        let row = self.snapshots.get(&(level.branch, level.generation)).filter(|row| !row.is_fork_point());
+        Relative { snapshot: row.map(|row| row.name.clone()), ..self.relative(level.branch) }
     }
 
     /// Returns the geometry and the chain of levels that a node needs to read a snapshot.

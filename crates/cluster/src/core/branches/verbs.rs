@@ -20,6 +20,7 @@ use proto::{
 };
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::v1::Relative;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of maintenance sessions assigned to one node.
@@ -73,10 +74,10 @@ impl MetaState {
         }
     }
 
-    /// Returns the names of the other volumes that depend on this one.
-    pub fn clones_of_volume(&self, id: VolumeId) -> Vec<String> {
+    /// Returns the other volumes that depend on this one.
+    pub fn clones_of_volume(&self, id: VolumeId) -> Vec<Relative> {
         let found = self.branches_of(id).flat_map(|b| self.found_clones(b, None));
-        let all: BTreeSet<String> =
+        let all: BTreeSet<Relative> =
             self.fork_points(id).flat_map(|key| self.clones_of(key)).chain(found).collect();
         all.into_iter().collect()
     }
@@ -88,13 +89,19 @@ impl MetaState {
 
     /// Returns a name for the branch in messages: its volume's name, qualified if it is not the live branch.
     pub fn branch_name(&self, branch: BranchId) -> String {
-        let Some(v) = self.branches.get(&branch).and_then(|b| self.any_volume(b.volume)) else {
-            return branch.to_string();
+        self.relative(branch).to_string()
+    }
+
+    /// Describes the branch as a clone or a parent. A branch without a volume is named after its ID.
+    pub(crate) fn relative(&self, branch: BranchId) -> Relative {
+        let Some(id) = self.branches.get(&branch).map(|row| row.volume) else {
+            return Relative::named(branch.to_string());
         };
-        match (v.branch == branch, self.is_live(branch)) {
-            (true, true) => v.name.clone(),
-            (true, false) => format!("{} (in the trash)", v.name),
-            (false, _) => format!("{} ({branch}, before a rollback)", v.name),
+        let Some(volume) = self.any_volume(id) else { return Relative::named(branch.to_string()) };
+        Relative {
+            in_trash: !self.volumes.contains_key(&id),
+            replaced_branch: (volume.branch != branch).then_some(branch.0),
+            ..Relative::named(&volume.name)
         }
     }
 

@@ -153,6 +153,13 @@ impl Call {
         self.scope().filter(Scope::is_confined).is_none_or(|scope| scope.has_job(state, job))
     }
 
+    /// Replaces the clones and parents outside the caller's project.
+    pub fn hide_relatives<'r>(&self, relatives: impl IntoIterator<Item = &'r mut schema::v1::Relative>) {
+        if let Some(scope) = self.scope() {
+            scope.hide_relatives(relatives);
+        }
+    }
+
     /// Replaces the names of related volumes outside the caller's project.
     pub fn hide<'n>(&self, names: impl IntoIterator<Item = &'n mut String>) {
         if let Some(scope) = self.scope() {

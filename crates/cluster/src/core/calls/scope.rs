@@ -17,9 +17,7 @@ use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::request::{Object, Request};
 use schema::roles::privileges::Privilege;
 use schema::roles::{Principal, Rights, Role};
-
-/// Stands for the name of a clone or parent that the caller may not see.
-const HIDDEN: &str = "(outside the project)";
+use schema::v1::Relative;
 
 /// Returns whether data that passes from the name `from` to the name `to` gets other readers. The members of a project
 /// can open all its volumes, whereas a grant stays with its volume under any name.
@@ -37,7 +35,7 @@ pub(crate) fn redact_refusal(project: Option<&str>, refusal: &mut AdminRefusal) 
     match refusal {
         AdminRefusal::HasClones { clones, .. }
         | AdminRefusal::TrashedHasClones { clones, .. }
-        | AdminRefusal::ClonesNeedCopies { clones, .. } => hide(project, clones),
+        | AdminRefusal::ClonesNeedCopies { clones, .. } => hide_relatives(project, clones),
         AdminRefusal::ShrinkClone { parent, .. } | AdminRefusal::NothingLost { parent: Some(parent), .. } => {
             hide(project, [parent])
         }
@@ -48,7 +46,15 @@ pub(crate) fn redact_refusal(project: Option<&str>, refusal: &mut AdminRefusal) 
 fn hide<'n>(project: Option<&str>, names: impl IntoIterator<Item = &'n mut String>) {
     for name in names {
         if project.is_some() && !name.is_empty() && project_of(name) != project {
-            HIDDEN.clone_into(name);
+            *name = Relative::outside_project().to_string();
+        }
+    }
+}
+
+fn hide_relatives<'r>(project: Option<&str>, relatives: impl IntoIterator<Item = &'r mut Relative>) {
+    for relative in relatives {
+        if project.is_some() && project_of(&relative.name) != project {
+            *relative = Relative::outside_project();
         }
     }
 }
@@ -162,6 +168,11 @@ impl<'a> Scope<'a> {
             return false;
         }
         state.jobs().get(&job).is_some_and(|row| jobs::type_of(row).is_visible(state, row, self))
+    }
+
+    /// Replaces the clones and parents outside the project.
+    pub(crate) fn hide_relatives<'r>(&self, relatives: impl IntoIterator<Item = &'r mut Relative>) {
+        hide_relatives(self.rights.project.as_deref(), relatives);
     }
 
     /// Replaces the names of related volumes outside the project. An administrator may clone across projects.

@@ -15,15 +15,6 @@ pub(crate) fn is_in_project(state: &MetaState, row: &JobRow, scope: &Scope) -> b
     scope.contains(first_name) && volume.is_some_and(|volume| scope.contains(&volume.name))
 }
 
-/// Replaces the job's problem if that names a clone of `volume` outside the caller's project.
-pub(crate) fn hide_clones(state: &MetaState, volume: VolumeId, scope: Option<&Scope>, job: &mut v1::Job) {
-    let Some(scope) = scope.filter(|scope| scope.is_confined()) else { return };
-    let clones = state.clones_of_volume(volume);
-    if clones.iter().any(|clone| !scope.contains(clone) && job.problem.contains(clone)) {
-        job.problem = "the job is blocked, possibly by a clone outside the project".into();
-    }
-}
-
 /// Adds the progress that the branch's session has reported for its running job.
 pub(super) fn add_progress(view: &View, branch: BranchId, scope: Option<&Scope>, job: &mut v1::Job) {
     let View { core, state, .. } = *view;
@@ -37,19 +28,18 @@ pub(super) fn add_progress(view: &View, branch: BranchId, scope: Option<&Scope>,
         job.total = status.total;
         job.seconds_left = core.progress.seconds_left(id);
         if let Some(blocker) = status.blocker {
-            job.problem = describe_problem(state, branch, blocker);
+            job.problem = describe_problem(state, branch, scope, blocker);
         }
     } else {
         job.problem = match core.consolidations.parked(id) {
-            Some(blocker) => describe_problem(state, branch, blocker),
+            Some(blocker) => describe_problem(state, branch, scope, blocker),
             None => "waiting for a session".to_owned(),
         };
     }
-    hide_clones(state, row.volume, scope, job);
 }
 
 /// Describes the problem that a session reports for its job, and what would help.
-fn describe_problem(state: &MetaState, branch: BranchId, t: JobBlocker) -> String {
+fn describe_problem(state: &MetaState, branch: BranchId, scope: Option<&Scope>, t: JobBlocker) -> String {
     match t {
         JobBlocker::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
         JobBlocker::BadBlock { offset } => {
@@ -73,10 +63,13 @@ fn describe_problem(state: &MetaState, branch: BranchId, t: JobBlocker) -> Strin
                 );
             }
             let forks = state.index().forks.get(&(branch, generation)).into_iter().flatten();
-            let names: Vec<String> = forks.map(|b| state.branch_name(*b)).collect();
+            let mut clones = Vec::from_iter(forks.map(|b| state.relative(*b)));
+            if let Some(scope) = scope {
+                scope.hide_relatives(&mut clones);
+            }
             format!(
                 "the parent is still needed by {}: flatten or delete each clone, or cancel the job",
-                names.join(", ")
+                proto::text::list(&clones)
             )
         }
     }

@@ -16,7 +16,7 @@ use crate::core::calls::scope::Scope;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::jobs::JobType;
-use crate::core::jobs::status::{hide_clones, is_in_project};
+use crate::core::jobs::status::is_in_project;
 use crate::core::placement::pools::PoolEvent;
 use crate::core::placement::sizes::share;
 use crate::core::tables::changelog::Change;
@@ -150,7 +150,7 @@ impl JobType for MoveJob {
         is_in_project(state, row, scope)
     }
 
-    fn describe(&self, view: &View, row: &JobRow, scope: Option<&Scope>, job: &mut v1::Job) {
+    fn describe(&self, view: &View, row: &JobRow, _: Option<&Scope>, job: &mut v1::Job) {
         // Only a running job is indexed.
         let Some(&kind) = view.state.index().moves.get(&row.id) else { return };
         job.replicas_left = view.state.replicas_to_move(kind);
@@ -161,9 +161,6 @@ impl JobType for MoveJob {
         job.total = job.done.saturating_add(bytes_left);
         job.seconds_left = view.core.progress.seconds_left(row.id);
         job.problem = view.core.move_problem(view.state, row.id, kind);
-        if let MoveKind::MoveVolume(volume) = kind {
-            hide_clones(view.state, volume, scope, job);
-        }
     }
 }
 

@@ -39,6 +39,7 @@ use proto::inventory::BranchInventory;
 use proto::limits::LINEAGE_BITS;
 use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
+use schema::v1::Relative;
 use std::collections::BTreeSet;
 
 pub(super) fn register(registry: &mut Registry<()>) {
@@ -174,11 +175,11 @@ impl MetaState {
         let unknown = self.found.iter().filter(|((b, _), f)| !self.branches.contains_key(b) && reads(f));
         unknown.map(|((b, _), _)| *b).collect()
     }
-    /// Like `found_forks`, but returns names for messages.
-    pub(crate) fn found_clones(&self, branch: BranchId, of: Option<Generation>) -> Vec<String> {
+    /// Like `found_forks`, but describes them for clients.
+    pub(crate) fn found_clones(&self, branch: BranchId, of: Option<Generation>) -> Vec<Relative> {
         let named = |b: BranchId| {
             let name = self.found_label(b).map_or("", |label| &label.name);
-            format!("{name} ({b}, not adopted)")
+            Relative { found_branch: Some(b.0), ..Relative::named(name) }
         };
         self.found_forks(branch, of).into_iter().map(named).collect()
     }

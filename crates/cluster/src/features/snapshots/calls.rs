@@ -128,7 +128,7 @@ fn when_sealed(view: &View, call: &Call, output: &AdminResponse) -> Result<Optio
 /// Removes the snapshots, and the names of the clones, that the caller may not see.
 fn visible(state: &MetaState, call: &Call, mut snapshots: Vec<v1::Snapshot>) -> v1::Snapshots {
     snapshots.retain(|snapshot| snapshot.name.as_ref().is_some_and(|name| call.sees(state, &name.volume)));
-    call.hide(snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
+    call.hide_relatives(snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
     v1::Snapshots { snapshots }
 }
 
@@ -144,7 +144,7 @@ fn list(view: &View, call: &Call, request: v1::ListSnapshotsRequest) -> Result<v
 fn show(view: &View, call: &Call, request: v1::ShowSnapshotRequest) -> Result<v1::Snapshot> {
     let (key, _) = find_snapshot(view.state, &required_name(request.name)?)?;
     let mut snapshot = snapshot_view(view.state, key).expect("the snapshot was just found");
-    call.hide(&mut snapshot.clones);
+    call.hide_relatives(&mut snapshot.clones);
     Ok(snapshot)
 }
 

@@ -79,7 +79,7 @@ fn list(view: &View, call: &Call, _: v1::ListVolumesRequest) -> Result<v1::Volum
 fn show(view: &View, call: &Call, request: v1::ShowVolumeRequest) -> Result<v1::VolumeDetail> {
     let mut volume = volume_view(view, find_volume(view.state, &request.name)?);
     note_suspect_drives(view, &mut volume);
-    call.hide([&mut volume.parent]);
+    call.hide_relatives(&mut volume.parent);
     if let Some(history) = &mut volume.rewind {
         history.members.retain(|name| call.sees(view.state, name));
     }
@@ -275,7 +275,7 @@ fn measure(
         return Ok(Reply::DryRunPassed);
     }
     let mut space = leader.spaces.poll(cx, volume, call.stable_id);
-    call.hide([&mut space.parent]);
-    call.hide(space.snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
+    call.hide_relatives(&mut space.parent);
+    call.hide_relatives(space.snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
     Ok(Reply::Now(space))
 }

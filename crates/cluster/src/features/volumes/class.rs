@@ -121,8 +121,7 @@ fn check_clones_allow(
 ) -> Result<(), AdminRefusal> {
     let depends = |b| state.levels_below(b).iter().any(|l| state.branches[&l.branch].volume == volume);
     let clones = state.branches.iter().filter(|(_, row)| row.volume != volume && row.class.copies() > copies);
-    let clones: Vec<String> =
-        clones.filter(|(b, _)| depends(**b)).map(|(b, _)| state.branch_name(*b)).collect();
+    let clones: Vec<_> = clones.filter(|(b, _)| depends(**b)).map(|(b, _)| state.relative(*b)).collect();
     if clones.is_empty() {
         return Ok(());
     }

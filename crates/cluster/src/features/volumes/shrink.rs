@@ -58,7 +58,7 @@ impl Apply for VolumeShrink {
         }
         state.check_replaceable(branch)?;
         if let Some(link) = row.parent_link() {
-            let parent = state.point_name(link.branch, link.generation);
+            let parent = state.parent_view(link).to_string();
             return Err(AdminRefusal::ShrinkClone { name, parent });
         }
         if row.sealing.is_some() {

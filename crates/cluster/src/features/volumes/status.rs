@@ -112,10 +112,7 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         }),
         shares: crate::features::hosts::slices::shares(state, volume.branch),
         snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
-        parent: row
-            .parent_link()
-            .map(|link| state.point_name(link.branch, link.generation))
-            .unwrap_or_default(),
+        parent: row.parent_link().map(|link| state.parent_view(link)),
         policies: policy_names(state, id),
         snapshot_quota: snapshots::quota(state, id).map(|quota| quota.max),
         quota_manual_only: snapshots::quota(state, id).is_some_and(|quota| quota.manual_only),

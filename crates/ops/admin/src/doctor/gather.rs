@@ -91,7 +91,9 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
     let Ok(volume) = control.volume(&name).await else { return Ok(()) };
     let mut parent = volume.parent.clone();
     evidence.volume = Some(volume);
-    while let Some((name, _)) = parent.split_once('@')
+    // After a rollback, a volume is its own parent.
+    while let Some(name) = parent.as_ref().and_then(|parent| parent.live_name())
+        && evidence.volume.iter().chain(&evidence.parents).all(|known| known.name != name)
         && evidence.parents.len() < PARENTS_MAX
         && let Ok(volume) = control.volume(name).await
     {

@@ -10,7 +10,8 @@ const SHOWN_MAX = 100;
 
 /** @param {Api.TrashedVolume} volume */
 function expiry({ retained_until_ms: until, clones }) {
-  const note = clones.length > 0 && h('small', `Kept while it has clones: ${clones.join(', ')}`);
+  const names = clones.map(format.relativeName).join(', ');
+  const note = clones.length > 0 && h('small', `Kept while it has clones: ${names}`);
   return [
     h(
       'time',

@@ -62,6 +62,21 @@ const SETTINGS = {
 };
 
 /**
+ * Returns whether the page of the volume with the relative's name shows that relative.
+ * @param {Api.Relative} relative
+ */
+function hasPage(relative) {
+  if (relative.hidden || relative.in_trash || relative.found_branch) return false;
+  return Boolean(relative.snapshot) || !relative.replaced_branch;
+}
+
+/** @param {Api.Relative} relative */
+function relativeLink(relative) {
+  const text = format.relativeName(relative);
+  return hasPage(relative) ? volumeLink(text) : text;
+}
+
+/**
  * Returns the snapshots of a volume and of its clones, by volume. Beyond the limit, a clone appears without any.
  * @param {string} root
  */
@@ -80,9 +95,8 @@ async function fetchTree(root) {
       if (error.status !== 404) throw error;
     }
     tree.set(name, snapshots);
-    // A clone with a space in its name is in the trash.
-    const clones = snapshots.flatMap((snapshot) => snapshot.clones).filter((clone) => !clone.includes(' '));
-    for (const clone of clones) tree.set(clone, tree.get(clone) ?? []);
+    const clones = snapshots.flatMap((snapshot) => snapshot.clones).filter(hasPage);
+    for (const clone of clones) tree.set(clone.name, tree.get(clone.name) ?? []);
   }
   return tree;
 }
@@ -173,13 +187,13 @@ export function open({ name, reload }) {
    * @returns {Content}
    */
   function snapshotsOf(owner, ancestors) {
-    /** @param {string} child */
+    /** @param {Api.Relative} child */
     const clone = (child) =>
       h(
         'li',
-        { key: child },
-        h('div.row', icon('volumes'), h('div', tree.has(child) ? volumeLink(child) : child, h('small', 'Clone'))),
-        !ancestors.includes(child) && snapshotsOf(child, [...ancestors, child]),
+        { key: format.relativeName(child) },
+        h('div.row', icon('volumes'), h('div', relativeLink(child), h('small', 'Clone'))),
+        hasPage(child) && !ancestors.includes(child.name) && snapshotsOf(child.name, [...ancestors, child.name]),
       );
     /** @param {Api.Snapshot} item */
     const snapshot = (item) => h('li', { key: item.name }, snapshotRow(item), branch(item.name, item.clones, clone));
@@ -319,8 +333,7 @@ function properties(volume, settings, backups) {
     ['Copies', volume.copies, muted(` (writes need ${volume.min_in_sync})`)],
     volume.encrypted && ['Encrypted with key', h('span.mono', volume.key)],
     ['Created', time(volume.created_ms)],
-    // A parent with a space in its name is in the trash, or is a state from before a rollback.
-    parent && ['Based on', parent.includes(' ') ? parent : volumeLink(parent)],
+    parent && ['Based on', relativeLink(parent)],
     policies.length > 0 && ['Snapshot policies', policies.join(', ')],
     ...(volume.hold ? [] : backupFacts(backups)),
     hosts.length > 0 && ['Published to', hosts.join(', ')],

@@ -256,7 +256,7 @@ export const renameVolume = task(({ name }) => ({
 /** @type {Task<[Api.VolumeDetail]>} */
 export const flattenVolume = task(({ name, parent }) => ({
   title: `Flatten ${name}`,
-  text: `A job copies the data that the clone shares with ${parent}. The clone then takes more space, and no longer needs its source.`,
+  text: `A job copies the data that the clone shares with ${format.relativeName(parent)}. The clone then takes more space, and no longer needs its source.`,
   submit: 'Flatten',
   run: () => request('POST', '/volumes/{name}/flatten', { name }).then(jobDialog),
 }));

@@ -203,7 +203,7 @@ fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
     post(api, "/volumes/web/clone", json!({"name": "copy", "snapshot": "monday"}))?.expect(200)?;
     cluster.wait("copy", "healthy")?;
     post(api, "/snapshots", json!({"names": [{"volume": "copy", "snapshot": "first"}]}))?.expect(200)?;
-    ensure!(read(api, "/volumes/web/snapshots/monday")?.string("clones/0")? == "copy");
+    ensure!(read(api, "/volumes/web/snapshots/monday")?.string("clones/0/name")? == "copy");
     eventually(60, || post(api, "/volumes/copy/rollback", json!({"snapshot": "first"}))?.expect(200))?;
     ensure!(cluster.snapshots("copy")?.len() == 2, "the rollback took no snapshot of the previous state");
 

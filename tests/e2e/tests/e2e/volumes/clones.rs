@@ -60,7 +60,8 @@ fn check_copy_on_write(cluster: Cluster) -> Result<()> {
         assert_equality(&cluster, "template@a", clone, true)?;
     }
     let larger = cluster.show("larger")?;
-    assert_eq!((larger.uint("size_bytes")?, larger.string("parent")?), (96 * MIB, "template@a"));
+    assert_eq!((larger.uint("size_bytes")?, larger.string("parent/name")?), (96 * MIB, "template"));
+    assert_eq!(larger.string("parent/snapshot")?, "a");
     assert!(used_bytes(&cluster)? <= used_before, "unwritten clones take space");
     cluster.refused("volume clone template@a smaller --size 32MiB", "E1501")?.mentions(&["template@a"])?;
     cluster.refused("volume clone template@missing orphan", "E1007")?;

@@ -101,7 +101,8 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
         cluster.ctl(command)?;
     }
     assert_eq!(cluster.show(&long)?.string("policies/0")?, "p");
-    assert_eq!(cluster.show("clone")?.string("parent")?, format!("{long}@s"));
+    let clone = cluster.show("clone")?;
+    assert_eq!((clone.string("parent/name")?, clone.string("parent/snapshot")?), (&*long, "s"));
     io(&cluster, "web", &["write -P 7 0 4096"])?;
     cluster.ctl("volume resize web --size +512")?;
     // Drives receive their updates in order, so they have all the above once they have confirmed this.

@@ -890,7 +890,9 @@ fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
     let delete = SnapshotDelete { branch, generation: Generation(1), name: "s".into() };
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::Frozen { .. })));
     report_from(&mut world, &truth, &[1, 2, 3]);
-    assert!(matches!(world.admin(delete), Err(AdminRefusal::HasClones { .. })));
+    let refusal = world.admin(delete).unwrap_err();
+    assert!(matches!(refusal, AdminRefusal::HasClones { .. }));
+    assert!(refusal.failure().fix.contains("recovery adopt"), "{refusal:?}");
 }
 
 #[test]

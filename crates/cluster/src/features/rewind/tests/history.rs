@@ -163,7 +163,7 @@ fn a_missing_minute_is_refused_and_a_long_gap_is_reported() {
         assert_eq!(fleet.code(request), Err(ErrorCode::NO_REWIND_POINT), "minute {minute}");
     }
     fleet.code(clone_request(Some(&format_minute(MINUTE)), "c")).unwrap();
-    assert_eq!(fleet.show("c").parent, "v@1970-01-01T00:01Z");
+    assert_eq!(fleet.show("c").parent.unwrap().to_string(), "v@1970-01-01T00:01Z");
     assert_eq!(minutes(&mut fleet, "v"), [1, 14]);
 }
 
@@ -197,7 +197,10 @@ fn a_group_is_rewound_as_a_whole_and_keeps_what_it_replaces() {
         fleet.settle(20);
         for disk in disks {
             let shown = fleet.show(disk);
-            assert_eq!(shown.parent, format!("{disk}@{}", format_minute(minute * MINUTE)));
+            assert_eq!(
+                shown.parent.as_ref().unwrap().to_string(),
+                format!("{disk}@{}", format_minute(minute * MINUTE))
+            );
             assert_eq!(shown.snapshots.len() as u64, minute);
             let newest = format!("{disk}@{}", shown.snapshots.last().unwrap());
             assert!(response.safety_snapshots.contains(&newest), "{response:?}");

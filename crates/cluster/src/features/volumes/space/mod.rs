@@ -360,10 +360,7 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
         size: head.geometry.size,
         finished: measurement.is_some_and(Measurement::is_done),
         waiting: measurement.is_none(),
-        parent: head
-            .parent_link()
-            .map(|link| state.point_name(link.branch, link.generation))
-            .unwrap_or_default(),
+        parent: head.parent_link().map(|link| state.parent_view(link)),
         ..v1::VolumeSpace::default()
     };
     let Some(measurement) = measurement else { return view };

@@ -23,7 +23,7 @@ use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, Volume
 use proto::{BranchId, DriveId, Epoch, Generation, Level, NodeId, ProcessNumber, SnapshotId, Span, VolumeId};
 use schema::refusal::ObjectKind;
 use schema::rpc;
-use schema::v1::WaitFor;
+use schema::v1::{Relative, WaitFor};
 use std::collections::{BTreeMap, BTreeSet};
 
 const SIZE: u64 = 40 * MIB;
@@ -112,11 +112,11 @@ fn a_clone_blocks_deletion_of_its_snapshot_and_source_volume() {
     world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
     let (clone_id, fork) = world.lookup("c");
     let snapshot = SnapshotDelete { branch, generation: g(1), name: "a".into() };
-    let clones = AdminRefusal::HasClones { name: "v@a".into(), clones: names(&["c"]) };
+    let clones = AdminRefusal::HasClones { name: "v@a".into(), clones: vec![Relative::named("c")] };
     assert_eq!(world.admin(snapshot.clone()), Err(clones));
     assert_eq!(
         world.admin(delete_op(volume)),
-        Err(AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) })
+        Err(AdminRefusal::HasClones { name: "v".into(), clones: vec![Relative::named("c")] })
     );
     world.ack_lists();
     // The clone is deleted while it is being created. The snapshot still retains the generation.
@@ -154,7 +154,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     let drop = |n| ForkPointDrop { branch, generation: g(n) };
     assert!(!world.internal(drop(1)), "delayed command");
     assert_eq!(world.admin(point(1, 3)), err_changed("v"), "delayed command");
-    let clones = AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) };
+    let clones = AdminRefusal::HasClones { name: "v".into(), clones: vec![Relative::named("c")] };
     assert_eq!(world.admin(delete_op(volume)), Err(clones));
     let (clone_id, _) = world.lookup("c");
     world.admin(delete_op(clone_id)).expect("the volume has no clones");

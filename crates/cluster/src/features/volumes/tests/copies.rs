@@ -228,8 +228,11 @@ fn a_parent_keeps_as_many_copies_as_its_clones_have() {
     let (mut fleet, _) = Fleet::with_volume(4, 32);
     perform(&mut fleet, clone_request(None, "clone"));
     until_ready(&mut fleet, "clone");
-    let refusal =
-        AdminRefusal::ClonesNeedCopies { name: "v".into(), copies: 2, clones: vec!["clone".into()] };
+    let refusal = AdminRefusal::ClonesNeedCopies {
+        name: "v".into(),
+        copies: 2,
+        clones: vec![schema::v1::Relative::named("clone")],
+    };
     assert_eq!(set(&mut fleet, "v", 2), Err(refusal));
     set(&mut fleet, "clone", 2).expect("a clone may have fewer copies");
     set(&mut fleet, "v", 2).expect("no clone has more copies");

@@ -329,16 +329,30 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     let found = finish(&mut fleet, "v", REQUEST);
     let mut wanted = expected(&fleet, "v");
     assert_eq!((wanted.chunks, wanted.snapshots.len()), (10, 2));
-    wanted.parent = "v@a".into();
+    wanted.parent = Some(v1::Relative {
+        snapshot: Some("a".into()),
+        replaced_branch: Some(first.0),
+        ..v1::Relative::named("v")
+    });
     wanted.snapshots[0].rollback_base = true;
     wanted.snapshots[0].freed_by_delete = 0;
-    wanted.snapshots[1].clones = vec!["c".into()];
+    wanted.snapshots[1].clones = vec![v1::Relative::named("c")];
     wanted.snapshots[1].freed_by_delete = 0;
     assert_totals(found, &wanted);
     // Data that the clone inherits does not count toward the clone.
     fleet.measure("c", 2).unwrap();
     let found = finish(&mut fleet, "c", 2);
-    assert_totals(found, &v1::VolumeSpace { parent: "v@b".into(), ..expected(&fleet, "c") });
+    assert_totals(
+        found,
+        &v1::VolumeSpace {
+            parent: Some(v1::Relative {
+                snapshot: Some("b".into()),
+                replaced_branch: Some(first.0),
+                ..v1::Relative::named("v")
+            }),
+            ..expected(&fleet, "c")
+        },
+    );
 }
 
 #[test]

@@ -17,7 +17,7 @@ use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{Generation, PublicKeyId, Span, VolumeId};
 use schema::refusal::ObjectKind;
 use schema::rpc;
-use schema::v1::WaitFor;
+use schema::v1::{Relative, WaitFor};
 
 const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
@@ -117,23 +117,20 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
     world.snapshot(volume, "a").expect("sealed at once");
     world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
     let (clone_id, _) = world.lookup("c");
-    let clones = |names: &[&str]| AdminRefusal::HasClones {
-        name: "v".into(),
-        clones: names.iter().map(|n| (*n).to_owned()).collect(),
-    };
-    assert_eq!(world.admin(trash_op(volume)), Err(clones(&["c"])));
+    let has_clones = AdminRefusal::HasClones { name: "v".into(), clones: vec![Relative::named("c")] };
+    assert_eq!(world.admin(trash_op(volume)), Err(has_clones));
     let allow_clones = VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: true };
     world.admin(allow_clones).expect("the volume is in the trash");
     world.at_ms += 2 * DAY;
-    let named = |list: &[&str]| AdminRefusal::TrashedHasClones {
+    let needed = |in_trash| AdminRefusal::TrashedHasClones {
         name: "v".into(),
-        clones: list.iter().map(|n| (*n).to_owned()).collect(),
+        clones: vec![Relative { in_trash, ..Relative::named("c") }],
     };
-    assert_eq!(world.admin(purge(volume, false)), Err(named(&["c"])));
-    assert_eq!(world.admin(purge(volume, true)), Err(named(&["c"])), "an early purge is refused too");
+    assert_eq!(world.admin(purge(volume, false)), Err(needed(false)));
+    assert_eq!(world.admin(purge(volume, true)), Err(needed(false)), "an early purge is refused too");
     // A clone in the trash still needs its parent, because it can be restored.
     world.admin(trash_op(clone_id)).expect("the volume has no clones");
-    assert_eq!(world.admin(purge(volume, false)), Err(named(&["c (in the trash)"])));
+    assert_eq!(world.admin(purge(volume, false)), Err(needed(true)));
     world.admin(purge(clone_id, true)).expect("erased");
     world.admin(purge(volume, false)).expect("erased");
     assert!(
@@ -244,7 +241,11 @@ fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
     assert!(is_trashed(fleet.admin(delete_request("v", false, true))));
     fleet.run(Span::secs(60));
     let list = fleet.read(rpc::ListTrash).volumes;
-    assert_eq!((list.len(), list[0].name.as_str(), &list[0].clones[..]), (1, "v", &["c".to_owned()][..]));
+    assert_eq!(
+        (list.len(), list[0].name.as_str(), &list[0].clones[..]),
+        (1, "v", &[Relative::named("c")][..])
+    );
+    assert!(fleet.show("c").parent.unwrap().in_trash);
     assert!(!is_trashed(fleet.admin(delete_request("c", true, false))));
     fleet.until("erased", 10, |fleet| fleet.state.branches().is_empty());
 }

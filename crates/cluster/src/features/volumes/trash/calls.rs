@@ -61,7 +61,7 @@ fn deleted(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::Volu
 fn list(view: &View, call: &Call, _: v1::ListTrashRequest) -> Result<v1::Trash> {
     let mut volumes = trash_views(view.state);
     volumes.retain(|volume| call.contains(&volume.name));
-    call.hide(volumes.iter_mut().flat_map(|volume| &mut volume.clones));
+    call.hide_relatives(volumes.iter_mut().flat_map(|volume| &mut volume.clones));
     Ok(v1::Trash { volumes })
 }
 
