@@ -26,8 +26,6 @@ pub const CREATED_EMPTY_KEY: &str = "createdEmpty";
 /// The entry of the publish context that says that no client had opened the volume before this publication. The
 /// publication keeps other clients out, so only this host can have written to it.
 pub const UNTOUCHED_KEY: &str = "untouched";
-/// The part of a retired volume's name that follows its former name.
-pub const RETIRED_INFIX: &str = ".deleted-";
 
 const TOPOLOGY_KEY: &str = "topology.blockd.io/node";
 /// The topology of hosts that are not storage nodes.
@@ -37,6 +35,8 @@ const NODE_ID_PREFIX: &str = "blockd:";
 const RESERVED_PREFIX: &str = "csi-";
 const GROUP_PREFIX: &str = "csi-group-";
 const READERS_PREFIX: &str = "csi-readers-";
+/// The cluster puts this into the name of a volume that it retires, so a requested name with it could collide.
+const RETIRED_INFIX: &str = ".deleted-";
 /// Longer names are hashed, which leaves space for suffixes.
 const VERBATIM_MAX: usize = 63;
 

@@ -6194,6 +6194,9 @@ pub struct Snapshot {
     /// Whether it is known to contain blocks of which no in-sync replica has an intact copy.
     #[prost(bool, tag = "24")]
     pub damaged: bool,
+    /// The former name of its volume, if that is retired: deleted, but kept for its snapshots.
+    #[prost(string, tag = "161")]
+    pub retired_name: ::prost::alloc::string::String,
     /// Name of the policy that created the snapshot. Empty if it was created manually.
     #[prost(string, tag = "40")]
     pub policy: ::prost::alloc::string::String,

@@ -31,9 +31,9 @@ pub struct Snapshot {
 impl From<meta::Snapshot> for Snapshot {
     fn from(snapshot: meta::Snapshot) -> Snapshot {
         let is_in_group = snapshot.purpose() == SnapshotPurpose::Group;
-        let meta::Snapshot { id, name, size, clones, sealed, cold, created_ms, .. } = snapshot;
+        let meta::Snapshot { id, name, size, clones, sealed, cold, created_ms, retired_name, .. } = snapshot;
         let meta::SnapshotName { volume, snapshot: name } = name.unwrap_or_default();
-        let volume_id = volume.clone();
+        let volume_id = if retired_name.is_empty() { volume.clone() } else { retired_name };
         Snapshot {
             id: hex::encode(id),
             volume_id,
@@ -76,13 +76,6 @@ async fn select(cluster: &Cluster, filter: impl Fn(&Snapshot) -> bool) -> Result
     });
     let mut selected: Vec<Snapshot> = all.into_iter().map(Snapshot::from).collect();
     selected.retain(filter);
-    if selected.iter().any(|snapshot| snapshot.volume.contains(names::RETIRED_INFIX)) {
-        let retired = cluster.volumes().await?.into_iter().filter(|volume| !volume.retired_name.is_empty());
-        let former_names: HashMap<_, _> = retired.map(|volume| (volume.name, volume.retired_name)).collect();
-        for snapshot in &mut selected {
-            snapshot.volume_id = former_names.get(&snapshot.volume).unwrap_or(&snapshot.volume).clone();
-        }
-    }
     Ok(selected)
 }
 

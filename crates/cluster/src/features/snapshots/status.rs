@@ -1,5 +1,6 @@
 //! The views of snapshots.
 
+use crate::features::publications::retired_name;
 use crate::features::snapshots::policy::policy_label;
 use crate::state::MetaState;
 use crate::stored::SnapshotState;
@@ -20,6 +21,7 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         cold: state.hold(s.volume).is_some_and(|hold| hold.kind() == v1::HoldKind::Cold),
         sealed: s.state() == SnapshotState::Sealed,
         damaged: state.is_view_damaged(key),
+        retired_name: retired_name(state, s.volume).unwrap_or_default().into(),
         created_ms: s.created_ms,
         group: s.group.map_or(0, |g| g.0),
         labels: s.labels.clone(),
@@ -57,6 +59,7 @@ pub(super) fn cold_snapshot_views(state: &MetaState, only: Option<VolumeId>) -> 
             name: Some(v1::SnapshotName::new(&volume.name, &cold.name)),
             id: cold.id.clone(),
             size: cold.size,
+            retired_name: retired_name(state, *id).unwrap_or_default().into(),
             created_ms: cold.created_ms,
             sealed: true,
             cold: true,
