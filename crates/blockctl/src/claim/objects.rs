@@ -154,7 +154,7 @@ impl ClaimOptions {
 /// Returns the name of a volume's PersistentVolume. For a volume that the driver has created, that is the original
 /// name, so Kubernetes refuses a second object for the same volume.
 fn object_name(volume: &str) -> String {
-    let own = volume.split_once('/').map(|(_, own)| own).filter(|own| own.starts_with("pvc-"));
+    let own = volume.split_once('/').map(|(_, own)| own).filter(|own| schema::claim::is_volume_name(own));
     let name = own.unwrap_or(volume).replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     name.trim_matches('-').to_ascii_lowercase()
 }
