@@ -552,6 +552,9 @@ pub struct CatalogEntry {
     /// Whether the volume was encrypted.
     #[prost(bool, required, tag = "11")]
     pub encrypted: bool,
+    /// Whether it holds a cluster's metadata instead of a volume.
+    #[prost(bool, required, tag = "18")]
+    pub is_metadata: bool,
     /// Whether a standby or a cold volume needs it, so that it cannot be deleted.
     #[prost(bool, required, tag = "12")]
     pub pinned: bool,

@@ -10368,6 +10368,9 @@ pub struct VolumeBackup {
     /// Whether it is the backup of an earlier volume, whose name now belongs to another.
     #[prost(bool, tag = "14")]
     pub predecessor: bool,
+    /// Whether it holds a cluster's metadata instead of a volume.
+    #[prost(bool, tag = "15")]
+    pub is_metadata: bool,
     /// The Kubernetes claim that the volume had, as `NAMESPACE/NAME`. Empty if it had none.
     #[prost(string, tag = "25")]
     pub claim: ::prost::alloc::string::String,

@@ -3,9 +3,9 @@
 //! The backup daemon uses this module, and so does `blockctl` when there is no cluster. Both therefore accept the same
 //! names for a backup, and report the same errors.
 
-use crate::{Control, Depth, Error, Key, Location, Manifest, Repository, Result};
+use crate::{Control, Depth, Error, Key, Kind, Location, Manifest, Repository, Result};
 use errors::{ErrorCode, Failure, exit};
-use schema::backups::METADATA_PREFIX;
+use schema::backups::METADATA_NAME;
 use schema::rows::{CatalogEntry, Damaged, Lineage, RepositoryConfig, RepositorySecret, Verification};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,6 +112,8 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         read_bytes: manifest.bytes_read,
         uploaded_bytes: manifest.bytes_uploaded,
         encrypted: manifest.properties.contains_key(ENCRYPTED),
+        // A cluster stores no other blobs.
+        is_metadata: manifest.kind == Kind::Blob,
         pinned,
         cluster_id: manifest.cluster.clone(),
         sequence: if manifest.is_historical() { 0 } else { manifest.sequence() },
@@ -145,7 +147,7 @@ pub fn is_id(name: &str) -> bool {
 }
 
 async fn named(repository: &Repository, name: &str) -> Result<crate::Listing> {
-    let volume = name.split('@').next().filter(|volume| *volume != METADATA_PREFIX);
+    let volume = name.split('@').next().filter(|volume| *volume != METADATA_NAME);
     let mut listing = repository.list(volume).await?;
     listing.backups.retain(|manifest| entry(manifest, false).is_named(name));
     Ok(listing)

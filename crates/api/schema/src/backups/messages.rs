@@ -80,6 +80,7 @@ impl CatalogEntry {
             read_bytes: self.read_bytes,
             uploaded_bytes: self.uploaded_bytes,
             encrypted: self.encrypted,
+            is_metadata: self.is_metadata,
             pinned: self.pinned,
             predecessor: false,
             lineage: self.lineage.clone(),

@@ -23,6 +23,6 @@ pub use schedule::{Retention, Schedule};
 pub use status::volume_record_name;
 pub use task::volume_lock;
 
-/// The name under which a repository holds the backups of a cluster's metadata starts with this prefix.
-/// No volume can have such a name.
-pub const METADATA_PREFIX: &str = ".metadata";
+/// The name by which a user asks for the backups of any cluster's metadata. A repository holds them under this name,
+/// followed by the start of the cluster's ID. No volume can have such a name.
+pub const METADATA_NAME: &str = ".metadata";

@@ -1,7 +1,15 @@
 //! The names by which the backups in a repository are found.
 
-use crate::backups::METADATA_PREFIX;
-use crate::rows::{CatalogEntry, Lineage};
+use crate::backups::METADATA_NAME;
+use crate::rows::{Catalog, CatalogEntry, Lineage};
+
+impl Catalog {
+    /// Returns whether it lists the backups of a cluster's metadata instead of a volume's.
+    #[must_use]
+    pub fn is_metadata(&self) -> bool {
+        self.backups.last().is_some_and(|backup| backup.is_metadata)
+    }
+}
 
 impl CatalogEntry {
     /// Returns whether `name` is the backup's ID, its `VOLUME` or `VOLUME@SNAPSHOT`, or `.metadata` for a backup of any
@@ -10,7 +18,7 @@ impl CatalogEntry {
     pub fn is_named(&self, name: &str) -> bool {
         [&self.id, &self.volume].iter().any(|own| *own == name)
             || name.split_once('@') == Some((&self.volume, &self.snapshot))
-            || (name == METADATA_PREFIX && self.volume.starts_with(METADATA_PREFIX))
+            || (name == METADATA_NAME && self.is_metadata)
     }
 }
 

@@ -14,9 +14,7 @@ impl StandbySource {
     /// Returns whether the patterns ask for a standby of this volume.
     #[must_use]
     pub fn selects(&self, volume: &str) -> bool {
-        // The backups of a cluster's metadata have a name that begins with a dot.
-        !volume.starts_with('.')
-            && !self.excluded.contains(volume)
+        !self.excluded.contains(volume)
             && self.patterns.iter().any(|pattern| matches_pattern(pattern, volume))
     }
 

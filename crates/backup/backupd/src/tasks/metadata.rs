@@ -9,7 +9,7 @@ use client::control::Rpc;
 use errors::{ErrorCode, Failure, exit};
 use repository::BackupRequest;
 use schedule::Retention;
-use schema::backups::METADATA_PREFIX;
+use schema::backups::METADATA_NAME;
 use schema::rows::{BackupResult, Incident, RepositoryConfig, RepositoryStatus};
 use serde_json::json;
 
@@ -31,7 +31,7 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     }
     let repo = repositories::open(daemon, repository).await?;
     let now = daemon.now_ms();
-    let name = format!("{METADATA_PREFIX}-{}", &repo.cluster[..repo.cluster.len().min(8)]);
+    let name = format!("{METADATA_NAME}-{}", &repo.cluster[..repo.cluster.len().min(8)]);
     let request = BackupRequest {
         volume: name.clone(),
         time: now / 1000,

@@ -89,6 +89,14 @@ async fn names_and_data_are_not_stored_in_the_clear() {
 }
 
 #[tokio::test]
+async fn the_metadata_is_found_by_its_kind() {
+    let Fixture { repository, temporary: _temporary, .. } = Fixture::new().await;
+    let blob = repository.backup_blob(&request("any", 0, None), Bytes::from("data")).await.unwrap();
+    assert_eq!(crate::cluster::find(&repository, ".metadata").await.unwrap().id, blob.id);
+    assert!(!crate::cluster::entry(&Manifest { kind: Kind::Volume, ..blob }, false).is_metadata);
+}
+
+#[tokio::test]
 async fn an_interrupted_backup_resumes_despite_a_prune() {
     let Fixture { repository, temporary: _temporary, .. } = Fixture::new().await;
     let data = Rng::new(2).bytes(200 * CHUNK);

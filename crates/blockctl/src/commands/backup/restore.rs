@@ -103,7 +103,7 @@ impl Restore {
             return Ok(output);
         }
         let control = repository::Control::new(self.limit.bwlimit);
-        if backup.volume.starts_with(schema::backups::METADATA_PREFIX) {
+        if backup.is_metadata {
             let sealed = repository.read_blob(&backup.id).await?;
             let blob = repository::metadata::unseal(&self.metadata_key(context).await?, &sealed)?;
             crate::commands::key::write_new(path, &blob).map_err(|error| Failure::io(&file, &error))?;

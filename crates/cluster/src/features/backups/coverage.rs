@@ -2,7 +2,6 @@
 
 use super::context::BackupContext;
 use crate::core::calls::call::Result;
-use schema::backups::METADATA_PREFIX;
 use schema::rows::{BackupPolicy, Catalog, CatalogEntry};
 use schema::v1::{self, CoverageState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,9 +31,7 @@ fn row(cx: &BackupContext, volume: &str, state: CoverageState, newest: Option<Fo
 pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Coverage> {
     let mut owned = BTreeMap::new();
     let mut absent = BTreeMap::new();
-    for catalog in
-        cx.tables.values::<Catalog>().filter(|catalog| !catalog.volume.starts_with(METADATA_PREFIX))
-    {
+    for catalog in cx.tables.values::<Catalog>().filter(|catalog| !catalog.is_metadata()) {
         let damaged = cx.damaged(&catalog.repository);
         for backup in catalog.backups.iter().filter(|backup| cx.sees(backup) && !damaged.contains(&backup.id))
         {

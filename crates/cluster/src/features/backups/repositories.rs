@@ -6,7 +6,7 @@ use super::upkeep;
 use crate::core::calls::call::Result;
 use errors::{ErrorCode, Failure, exit};
 use schema::backups::state::{BackupState, Task};
-use schema::backups::{METADATA_PREFIX, volume_record_name};
+use schema::backups::volume_record_name;
 use schema::rows::task_work::Work;
 use schema::rows::{
     BackupPolicy, Catalog, ColdVolume, ConnectWork, MetadataKey, Need, ProposedAccess, RepositoryConfig,
@@ -32,8 +32,7 @@ pub fn list_repositories(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::R
             as_of_ms: config.as_of_ms,
             connected: config.connected,
             repository_id: config.id.clone(),
-            volumes: cx.catalogs(name).filter(|catalog| !catalog.volume.starts_with(METADATA_PREFIX)).count()
-                as u64,
+            volumes: cx.catalogs(name).filter(|catalog| !catalog.is_metadata()).count() as u64,
             backups: cx.catalogs(name).map(|catalog| catalog.backups.len() as u64 + catalog.omitted).sum(),
             metadata_ms: status.metadata_ms,
             metadata_failure: status.metadata_failure.map(|failure| failure.message),

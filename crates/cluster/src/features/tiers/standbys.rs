@@ -83,6 +83,7 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
     let added = StandbySource { patterns: Sorted(patterns), ..StandbySource::default() };
     // A volume that was renamed also has a catalog under its old name.
     let mut newest = Vec::from_iter(cx.catalogs(&repository).filter_map(|catalog| catalog.backups.last()));
+    newest.retain(|backup| !backup.is_metadata);
     newest.sort_by_key(|backup| (&backup.lineage, std::cmp::Reverse(backup.sequence)));
     newest.dedup_by(|a, b| a.lineage == b.lineage);
     names.extend(newest.iter().map(|backup| backup.volume.clone()).filter(|name| added.selects(name)));
