@@ -13083,6 +13083,9 @@ pub struct KeysRotated {
     /// Those other wrapping keys.
     #[prost(string, repeated, tag = "3")]
     pub replaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Where `wrapping_key` is kept.
+    #[prost(enumeration = "WrappingKind", tag = "4")]
+    pub wrapping_kind: i32,
 }
 impl ::prost::Name for KeysRotated {
     const NAME: &'static str = "KeysRotated";
@@ -13166,6 +13169,39 @@ impl ::prost::Name for EraseKeyRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.EraseKeyRequest".into()
+    }
+}
+/// Where a wrapping key is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WrappingKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// In the key file of each metad. An administrator adds the next key.
+    File = 1,
+    /// In Vault or OpenBao, which creates the next version.
+    Vault = 2,
+}
+impl WrappingKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WRAPPING_KIND_UNSPECIFIED",
+            Self::File => "WRAPPING_KIND_FILE",
+            Self::Vault => "WRAPPING_KIND_VAULT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WRAPPING_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "WRAPPING_KIND_FILE" => Some(Self::File),
+            "WRAPPING_KIND_VAULT" => Some(Self::Vault),
+            _ => None,
+        }
     }
 }
 /// Request of the `ShowOverview` call.
@@ -14179,6 +14215,7 @@ words!(RepairKind);
 words!(Operation);
 words!(Stage);
 words!(Health);
+words!(WrappingKind);
 words!(HistoryRange);
 words!(VolumeOrder);
 words!(VolumeFilter);

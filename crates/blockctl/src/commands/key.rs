@@ -119,7 +119,7 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
     if let Some(preview) = context.preview(&format!("add a wrapping key to {file}")) {
         return Ok(preview);
     }
-    if let Some(name) = current.map(|keys| keys.current_name()).filter(|name| name.starts_with("vault:")) {
+    if let Some(name) = current.filter(WrappingKeys::is_in_vault).map(|keys| keys.current_name()) {
         let action =
             format!("replace {name} by a key that is stored in {file} (`key rotate` stays with Vault)");
         context.confirm(&action, "leave vault")?;
@@ -202,7 +202,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
     let Some(rotated) = change.send(v1::RotateKeysRequest { rewrap_only }, Rpc::rotate_keys).await? else {
         return Ok(change.preview());
     };
-    let v1::KeysRotated { wrapping_key, rewrapped, replaced } = rotated.clone();
+    let v1::KeysRotated { wrapping_key, rewrapped, replaced, .. } = rotated.clone();
     let text = if rewrapped > 0 {
         format!(
             "Wrapped {} with {wrapping_key}\nOlder exports and backups still need {}\n\
@@ -213,7 +213,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
     } else {
         let hint =
             "\nTo rotate, first run `blockctl key generate`, and copy the key file to all hosts with a metad";
-        let hint = text_if(wrapping_key.starts_with("file:"), hint);
+        let hint = text_if(rotated.wrapping_kind() == v1::WrappingKind::File, hint);
         format!("No data key had another wrapping key than {wrapping_key}{hint}")
     };
     Ok(Output::new("key.rotate/1", json::of(&rotated), text))

@@ -157,6 +157,11 @@ impl WrappingKeys {
         self.current().name()
     }
 
+    /// Returns whether the key that wraps new data keys is kept in Vault instead of in the file.
+    pub fn is_in_vault(&self) -> bool {
+        matches!(self.current(), Provider::Vault(_))
+    }
+
     /// Returns the names of all keys, oldest first.
     pub fn names(&self) -> Vec<String> {
         self.providers.iter().map(Provider::name).collect()
@@ -303,6 +308,7 @@ mod tests {
             assert!(error.contains(expected) && !error.contains("c0ffee"), "{error}");
         }
         assert_eq!(load(&vault("http://[::1]:8200/")).unwrap().names(), ["vault:transit/k"]);
+        assert!(load(&vault("http://[::1]:8200/")).unwrap().is_in_vault());
         assert!(
             covers("vault:transit/k", "vault:transit/k:v2")
                 && !covers("vault:transit/k", "vault:transit/k2:v1")

@@ -121,20 +121,22 @@ async fn rotate(metad: ClusterRpc, request: v1::RotateKeysRequest) -> Result<v1:
             file.rotate()?;
         }
         // Only a wrapped key reveals the version that a key service uses.
-        Ok(file.wrap(&[key_wrapping::generate()])?.remove(0).wrapping_key)
+        let name = file.wrap(&[key_wrapping::generate()])?.remove(0).wrapping_key;
+        let kind = if file.is_in_vault() { v1::WrappingKind::Vault } else { v1::WrappingKind::File };
+        Ok((name, kind))
     });
-    let wrapping_key = newest.await.map_err(|cause| unavailable(&cause))?;
+    let (wrapping_key, kind) = newest.await.map_err(|cause| unavailable(&cause))?;
     dry_run::stop()?;
     let mut outdated =
         read_keys(&metad, |state| Vec::from_iter(wrapped_keys(state).values().cloned())).await?;
     // A key service at another address can have a different key of the same name, so its keys are always wrapped again.
-    outdated.retain(|key| key.wrapping_key != wrapping_key || wrapping_key.starts_with("vault:"));
+    outdated.retain(|key| key.wrapping_key != wrapping_key || kind == v1::WrappingKind::Vault);
     rewrap(&metad, &outdated, |keys| KeysRewrap { keys }.into()).await?;
     outdated.retain(|key| key.wrapping_key != wrapping_key);
     let rewrapped = outdated.len() as u64;
     let replaced =
         BTreeSet::from_iter(outdated.into_iter().map(|key| key.wrapping_key)).into_iter().collect();
-    Ok(v1::KeysRotated { wrapping_key, rewrapped, replaced })
+    Ok(v1::KeysRotated { wrapping_key, rewrapped, replaced, wrapping_kind: kind.into() })
 }
 
 async fn export(metad: ClusterRpc, _: v1::ExportKeysRequest) -> Result<v1::KeyExport, Status> {

@@ -101,6 +101,7 @@ fn survive_an_outage(cluster: &Cluster, vault: &mut Vault<'_>) -> Result<()> {
     let mut guest = cluster.start_load("n1", "busy", "busy.log", "--depth 2 --reconnect=300s")?;
     let rotated = cluster.json("key rotate")?;
     assert!(rotated["wrapping_key"] == "vault:transit/blockd:v2" && rotated["rewrapped"] == 3, "{rotated}");
+    assert_eq!(rotated["wrapping_kind"], "vault");
     guest.wait_for_writes(200)?;
 
     vault.process.signal(Signal::STOP)?;

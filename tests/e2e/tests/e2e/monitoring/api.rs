@@ -277,6 +277,7 @@ fn check_encryption(cluster: &Cluster, api: &Https, reader: &Https) -> Result<()
     cluster.ctl("key generate")?;
     let rotated = api.send("POST", "/api/v1/keys/rotate", &[], None)?.expect(200)?.json()?;
     ensure!(rotated.string("replaced/0")? == listed.string("keys/0/wrapping_key")?, "{rotated}");
+    ensure!(rotated["wrapping_kind"] == "file", "{rotated}");
     ensure!(read(reader, "/keys")?.string("keys/0/wrapping_key")? == rotated.string("wrapping_key")?);
     Ok(())
 }
