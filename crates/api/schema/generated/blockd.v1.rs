@@ -2091,6 +2091,12 @@ pub struct HostDevice {
     /// Why it is not.
     #[prost(string, optional, tag = "7")]
     pub reason: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether only the data in `signature` keeps it from becoming a drive. False for a partitioned disk.
+    #[prost(bool, tag = "8")]
+    pub is_only_occupied: bool,
+    /// Whether that data is a blockd drive.
+    #[prost(bool, tag = "9")]
+    pub has_blockd_drive: bool,
 }
 impl ::prost::Name for HostDevice {
     const NAME: &'static str = "HostDevice";

@@ -298,6 +298,8 @@ fn local_devices() -> Result<v1::HostDevices> {
         size: device.size,
         signature: device.signature.map(String::from),
         available: device.reason.is_none(),
+        is_only_occupied: device.is_only_occupied,
+        has_blockd_drive: device.signature == Some(platform::devices::signature::BLOCKD),
         reason: device.reason,
     });
     Ok(v1::HostDevices { devices: devices.collect() })

@@ -20,15 +20,18 @@ fn all() -> Result<Vec<Device>, Failure> {
 
 /// Lists the host's devices. This blocks.
 pub fn list() -> Result<Vec<v1::HostDevice>, Failure> {
-    let describe = |Device { path, model, serial, size, signature, reason, .. }| v1::HostDevice {
-        path: path.display().to_string(),
-        model,
-        serial,
-        size,
-        signature: signature.map(String::from),
-        available: reason.is_none(),
-        reason,
-    };
+    let describe =
+        |Device { path, model, serial, size, signature, reason, is_only_occupied, .. }| v1::HostDevice {
+            path: path.display().to_string(),
+            model,
+            serial,
+            size,
+            signature: signature.map(String::from),
+            available: reason.is_none(),
+            is_only_occupied,
+            has_blockd_drive: signature == Some(BLOCKD),
+            reason,
+        };
     Ok(all()?.into_iter().map(describe).collect())
 }
 
@@ -107,15 +110,14 @@ mod tests {
     #[test]
     fn force_overwrites_only_foreign_data_on_an_idle_disk() {
         let forced = v1::AddDeviceRequest { force: "old".into(), ..Default::default() };
-        for (reason, signature, is_file, is_allowed) in [
-            ("contains swap space", Some("swap space"), false, true),
-            ("has partitions", None, false, false),
-            ("contains swap space", Some("swap space"), true, false),
-            ("in use, contains swap space", Some("swap space"), false, false),
-            ("contains a blockd drive", Some("a blockd drive"), false, false),
-            ("a disk of a Proxmox VE guest", None, false, false),
+        for (reason, signature, is_only_occupied, is_file, is_allowed) in [
+            ("contains swap space", Some("swap space"), true, false, true),
+            ("has partitions", None, false, false, false),
+            ("contains swap space", Some("swap space"), true, true, false),
+            ("in use, contains swap space", Some("swap space"), false, false, false),
+            ("contains a blockd drive", Some("a blockd drive"), true, false, false),
+            ("a disk of a Proxmox VE guest", None, false, false, false),
         ] {
-            let is_only_occupied = reason.starts_with("contains");
             let device =
                 Device { reason: Some(reason.into()), signature, is_only_occupied, ..Device::default() };
             assert_eq!(objection(Some(&device), is_file, &forced).is_none(), is_allowed, "{reason}");

@@ -43,23 +43,22 @@ import os
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.blockd.cluster.plugins.module_utils import blockctl
 
-BLOCKD_SIGNATURE = "a blockd drive"
 SERVING = ("up", "draining")
 
 
 def is_present(device, drives):
     """Returns whether the device is one of the node's drives, and not a blank replacement under the same name."""
     paths = [os.path.realpath(drive["path"]) for drive in drives]
-    return device["signature"] == BLOCKD_SIGNATURE and os.path.realpath(device["path"]) in paths
+    return device["has_blockd_drive"] and os.path.realpath(device["path"]) in paths
 
 
 def refusal(device, drives, overwrite_serials):
     """Returns why the device must not be formatted, or None."""
     if device["available"]:
         return None
-    if not device["signature"] or not device["reason"].startswith("contains "):
+    if not device["is_only_occupied"]:
         return device["reason"]
-    if device["signature"] == BLOCKD_SIGNATURE and any(drive["state"] not in SERVING for drive in drives):
+    if device["has_blockd_drive"] and any(drive["state"] not in SERVING for drive in drives):
         return "contains a blockd drive, which may be one that this node is missing; see `blockctl drive list`"
     if not device["serial"]:
         return "%s, and has no serial number; erase it yourself" % device["reason"]

@@ -49,6 +49,10 @@ fn an_empty_device_is_offered_and_measured_and_a_file_system_is_only_read() -> R
     assert_eq!((&find(&empty)?["available"], find(&empty)?.string("serial")?), (&true.into(), "empty"));
     assert_eq!((&find(&used)?["available"], find(&used)?.uint("size_bytes")?), (&false.into(), 256 << 20));
     ensure!(find(&used)?.string("signature")?.contains("ext4"), "{listed}");
+    ensure!(
+        find(&used)?["is_only_occupied"] == true && find(&used)?["has_blockd_drive"] == false,
+        "{listed}"
+    );
 
     let preflight = format!("node preflight {} {} --peer 127.0.0.1 --strict", empty.0, used.0);
     let report = blockctl(&preflight)?.exit_code(1)?.json()?;
