@@ -6,7 +6,6 @@ use crate::follow::Follower;
 use crate::v1::{self, Event};
 use api::telemetry::REPORT_INTERVAL;
 use futures_util::stream::{Stream, StreamExt, unfold};
-use schema::tiers::LIFECYCLE_EVENTS;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -141,9 +140,7 @@ impl Cluster {
     /// Fails if the caller's role is confined to a project.
     pub async fn watch_lifecycle_events(&self) -> Result<Watch<Event>> {
         let is_wanted = |event: &Result<Event>| {
-            std::future::ready(
-                !matches!(event, Ok(event) if !event.kind().to_string().starts_with(LIFECYCLE_EVENTS)),
-            )
+            std::future::ready(!matches!(event, Ok(event) if !event.kind().is_lifecycle()))
         };
         Ok(Watch(Box::pin(self.watch_events().await?.filter(is_wanted))))
     }

@@ -10,5 +10,24 @@ pub use lifecycle::Action;
 pub use standby::is_pattern;
 pub use tier::Tier;
 
-/// The kinds of the events about tiers and lifecycle rules begin with this.
-pub const LIFECYCLE_EVENTS: &str = "Lifecycle";
+impl crate::v1::EventKind {
+    /// Returns whether the event is about tiers or lifecycle rules.
+    #[must_use]
+    pub fn is_lifecycle(self) -> bool {
+        matches!(
+            self,
+            Self::LifecycleAbandoned
+                | Self::LifecycleArchived
+                | Self::LifecycleConflict
+                | Self::LifecycleDeleted
+                | Self::LifecycleFailed
+                | Self::LifecycleHeld
+                | Self::LifecycleMoved
+                | Self::LifecycleRecalled
+                | Self::LifecycleReleased
+                | Self::LifecycleRuleDeleted
+                | Self::LifecycleRuleSet
+                | Self::LifecycleTierSet
+        )
+    }
+}

@@ -4,7 +4,7 @@ use crate::commands::backup::access;
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
 use admin::values::{parse_age, parse_selector};
-use schema::tiers::{Action, LIFECYCLE_EVENTS, Tier};
+use schema::tiers::{Action, Tier};
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -220,7 +220,7 @@ fn preview(steps: &[v1::LifecycleStep]) -> Output {
 pub async fn events(control: &Control, limit: usize) -> Result<Output> {
     let mut events =
         control.call(v1::ListEventsRequest { after: 0, limit: u32::MAX }, Rpc::list_events).await?.events;
-    events.retain(|event| event.kind().to_string().starts_with(LIFECYCLE_EVENTS));
+    events.retain(|event| event.kind().is_lifecycle());
     let events = &events[events.len().saturating_sub(limit)..];
     let row = |event: &v1::Event| {
         [event.number.to_string(), ago(event.time_ms), event.severity().to_string(), event.text.clone()]
