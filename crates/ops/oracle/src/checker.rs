@@ -2,7 +2,7 @@
 //! for each volume.
 
 use crate::history::{Entry, History, OpId, OpKind, Outcome, SnapshotNumber, Span, VolumeNumber};
-use crate::register::{Register, Stamp, Value};
+use crate::register::{BROKEN_FLUSH, Register, Stamp, Value};
 use crate::violation::{Rule, Violation};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -224,7 +224,7 @@ impl Checker {
             let r = state.registers.entry(register).or_default();
             self.counts.linearizable += 1;
             if let Err(detail) = r.read_returned(value, op.invoked, self.now) {
-                let rule = if detail.contains("flush") { Rule::Flush } else { Rule::Linearizable };
+                let rule = if detail == BROKEN_FLUSH { Rule::Flush } else { Rule::Linearizable };
                 return Err(Violation { rule, volume: op.volume, register, op: id, value, detail });
             }
         }

@@ -121,6 +121,10 @@ impl Zones {
 /// The explanation of why an operation cannot be linearized.
 pub type Conflict = &'static str;
 
+/// The conflict of a read that contradicts what a flush has promised.
+pub(crate) const BROKEN_FLUSH: Conflict =
+    "read returned a value that was never written, was already lost, or predates a flush";
+
 /// The state of knowledge about the value that a clone's register inherits from its parent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Origin {
@@ -289,10 +293,7 @@ impl Register {
         if self.writes[0].value != NEVER || !self.may_begin_with(value) {
             return match self.after_loss {
                 _ if self.initial_values == [value] => Ok(()),
-                true => {
-                    // The checker reports `Rule::Flush` for this conflict because its text contains "flush".
-                    Err("read returned a value that was never written, was already lost, or predates a flush")
-                }
+                true => Err(BROKEN_FLUSH),
                 false => Err("read returned a value that is neither written nor initial"),
             };
         }
