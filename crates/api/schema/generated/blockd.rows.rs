@@ -570,6 +570,9 @@ pub struct CatalogEntry {
     /// A short hash of its `Lineage.id`.
     #[prost(string, required, tag = "16")]
     pub lineage: ::prost::alloc::string::String,
+    /// Orders the backups that one cluster has made of a lineage, across repositories. Unset if the backup lacks it.
+    #[prost(message, optional, tag = "17")]
+    pub position: ::core::option::Option<Position>,
 }
 impl ::prost::Name for CatalogEntry {
     const NAME: &'static str = "CatalogEntry";
@@ -579,6 +582,27 @@ impl ::prost::Name for CatalogEntry {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.CatalogEntry".into()
+    }
+}
+/// The place of a snapshot in the history of its volume.
+#[derive(PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Position {
+    /// The ID of its branch.
+    #[prost(uint64, required, tag = "1")]
+    pub branch: u64,
+    /// The generation that it has sealed.
+    #[prost(uint32, required, tag = "2")]
+    pub generation: u32,
+}
+impl ::prost::Name for Position {
+    const NAME: &'static str = "Position";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.Position".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.Position".into()
     }
 }
 /// Ties a volume to its backups. The row is named by the volume's ID in decimal, and lasts through the trash.

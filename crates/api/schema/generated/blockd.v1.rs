@@ -7612,6 +7612,75 @@ impl ::prost::Name for FlattenVolumeRequest {
         "/blockd.v1.FlattenVolumeRequest".into()
     }
 }
+/// Request of the `ListRestorePoints` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRestorePointsRequest {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListRestorePointsRequest {
+    const NAME: &'static str = "ListRestorePointsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListRestorePointsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListRestorePointsRequest".into()
+    }
+}
+/// The state of a volume, and the points that it can return to.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestorePoints {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// What is wrong with it, each with its remedy.
+    #[prost(string, repeated, tag = "2")]
+    pub findings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The usable points, newest first.
+    #[prost(message, repeated, tag = "3")]
+    pub points: ::prost::alloc::vec::Vec<RestorePoint>,
+    /// Whether the volume exists outside the trash, so that a recovery would replace its contents.
+    #[prost(bool, tag = "4")]
+    pub exists: bool,
+}
+impl ::prost::Name for RestorePoints {
+    const NAME: &'static str = "RestorePoints";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RestorePoints".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RestorePoints".into()
+    }
+}
+/// A snapshot or a backup that can be restored.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestorePoint {
+    /// `VOLUME@SNAPSHOT`, or the id of the backup.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The repository of a backup. Unset for a snapshot.
+    #[prost(string, optional, tag = "2")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// When it was taken, in Unix milliseconds. The clock may have been wrong, so this does not order the points.
+    #[prost(uint64, tag = "3")]
+    pub taken_ms: u64,
+    /// Whether `latest-snapshot` or `latest-backup` selects it.
+    #[prost(bool, tag = "4")]
+    pub latest: bool,
+}
+impl ::prost::Name for RestorePoint {
+    const NAME: &'static str = "RestorePoint";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RestorePoint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RestorePoint".into()
+    }
+}
 /// A volume's hold, without its ticket.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hold {

@@ -112,6 +112,7 @@ method!(CloneVolume, CloneVolumeRequest, VolumeCreated);
 method!(RollbackVolume, RollbackVolumeRequest, RolledBack);
 method!(MeasureVolume, MeasureVolumeRequest, VolumeSpace);
 method!(FlattenVolume, FlattenVolumeRequest, Job);
+method!(ListRestorePoints, ListRestorePointsRequest, RestorePoints);
 method!(SetAlertTarget, SetAlertTargetRequest, Done);
 method!(ListAlertTargets, ListRequest, AlertTargets);
 method!(TestAlertTarget, TestAlertTargetRequest, Done);

@@ -40,6 +40,7 @@ pub mod reflect;
 pub mod refusal;
 mod relative;
 pub mod request;
+mod restore_points;
 pub mod roles;
 mod schedules;
 pub mod selector;

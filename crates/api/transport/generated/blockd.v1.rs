@@ -987,6 +987,13 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/FlattenVolume", request.into_request()).await
         }
+        /// Diagnoses a volume, which need not exist any more, and lists the snapshots and backups that it can return to.
+        pub async fn list_restore_points(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRestorePointsRequest>,
+        ) -> std::result::Result<tonic::Response<super::RestorePoints>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ListRestorePoints", request.into_request()).await
+        }
         /// Adds a target for alerts, or replaces all its settings.
         pub async fn set_alert_target(
             &mut self,

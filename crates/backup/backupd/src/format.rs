@@ -14,8 +14,6 @@ use std::collections::BTreeMap;
 pub const GROUP_MEMBERS: &str = "group_members";
 /// The property that is present if the backup replaces its snapshot. No retention deletes it.
 pub const ARCHIVED: &str = "archived";
-/// The property with the snapshot's branch and generation as a JSON array. It orders the snapshots of a volume.
-pub const POSITION: &str = "position";
 /// The property with the bytes that one copy of the snapshot occupied.
 pub const ALLOCATED: &str = "allocated_bytes";
 

@@ -1,7 +1,7 @@
 //! Copies a snapshot into a repository, and a backup into a held volume.
 
 use crate::connection::Connection;
-use crate::format::{ALLOCATED, ARCHIVED, GROUP_MEMBERS, POSITION, VolumeSpec};
+use crate::format::{ALLOCATED, ARCHIVED, GROUP_MEMBERS, VolumeSpec};
 use crate::history::History;
 use crate::repositories::Repo;
 use crate::space::{self, Reservation};
@@ -11,9 +11,9 @@ use api::v1::{self, SnapshotPurpose};
 use bytes::Bytes;
 use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
-use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_ID, VOLUME_SPEC};
+use repository::cluster::{CLUSTER_NAME, ENCRYPTED, POSITION, VOLUME_ID, VOLUME_SPEC};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
-use schema::rows::{Restored, Start};
+use schema::rows::{Position, Restored, Start};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -103,12 +103,9 @@ async fn is_outdated(
         return Ok(true);
     }
     let Some(newest) = newest.filter(|newest| !newest.is_historical()) else { return Ok(false) };
-    let position = |snapshot: &v1::Snapshot| (snapshot.branch, snapshot.generation);
-    let recorded = newest
-        .properties
-        .get(POSITION)
-        .filter(|_| newest.cluster == repo.cluster)
-        .and_then(|json| serde_json::from_str(json).ok());
+    let position =
+        |snapshot: &v1::Snapshot| Position { branch: snapshot.branch, generation: snapshot.generation };
+    let recorded = repository::cluster::position(newest).filter(|_| newest.cluster == repo.cluster);
     let snapshots = volumes::snapshots(daemon, volumes::names(snapshot).0).await?;
     let equal = snapshots.iter().find(|other| other.marks().backups.get(&repo.name) == Some(&newest.id));
     // If the order is not known, the newest backup stays the newest.

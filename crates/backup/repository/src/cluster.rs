@@ -6,7 +6,9 @@
 use crate::{Control, Depth, Error, Key, Kind, Location, Manifest, Repository, Result};
 use errors::{ErrorCode, Failure, exit};
 use schema::backups::METADATA_NAME;
-use schema::rows::{CatalogEntry, Damaged, Lineage, RepositoryConfig, RepositorySecret, Verification};
+use schema::rows::{
+    CatalogEntry, Damaged, Lineage, Position, RepositoryConfig, RepositorySecret, Verification,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The key in [`Manifest::properties`] of the cluster's name. [`Manifest::cluster`] is the cluster's ID.
@@ -15,6 +17,8 @@ pub const CLUSTER_NAME: &str = "cluster_name";
 pub const VOLUME_ID: &str = "volume_id";
 /// The key in [`Manifest::properties`] of the [`lineage`]. A backup in format 1 may lack it.
 pub const LINEAGE: &str = "lineage";
+/// The key in [`Manifest::properties`] of the snapshot's branch and generation, as a JSON array.
+pub const POSITION: &str = "position";
 /// The key in [`Manifest::properties`] that is present if the volume was encrypted.
 pub const ENCRYPTED: &str = "encrypted";
 /// The key in [`Manifest::properties`] of the volume's settings and labels, in JSON.
@@ -91,6 +95,13 @@ pub fn lineage(manifest: &Manifest) -> String {
     manifest.properties.get(LINEAGE).cloned().unwrap_or_else(|| format!("{}/{volume}", manifest.cluster))
 }
 
+/// Returns the place of the backup's snapshot in the history of its volume, if the backup records it.
+#[must_use]
+pub fn position(manifest: &Manifest) -> Option<Position> {
+    let (branch, generation) = serde_json::from_str(manifest.properties.get(POSITION)?).ok()?;
+    Some(Position { branch, generation })
+}
+
 fn claim(manifest: &Manifest) -> Option<String> {
     let spec: serde_json::Value = serde_json::from_str(manifest.properties.get(VOLUME_SPEC)?).ok()?;
     let labels: BTreeMap<String, String> = serde_json::from_value(spec["labels"].clone()).ok()?;
@@ -117,6 +128,7 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         pinned,
         cluster_id: manifest.cluster.clone(),
         sequence: if manifest.is_historical() { 0 } else { manifest.sequence() },
+        position: position(manifest),
         lineage: Lineage::hash(&lineage(manifest)),
         volume_id: manifest.properties.get(VOLUME_ID).and_then(|id| id.parse().ok()).unwrap_or(0),
     }

@@ -1,30 +1,19 @@
 //! Which volumes their backups protect, and which deleted volumes can be restored.
 
 use super::context::BackupContext;
+use super::order::Found;
 use crate::core::calls::call::Result;
-use schema::rows::{BackupPolicy, Catalog, CatalogEntry};
+use schema::rows::{BackupPolicy, Catalog};
 use schema::v1::{self, CoverageState};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A backup and the name of its repository.
-type Found<'a> = (&'a str, &'a CatalogEntry);
-
-fn keep_newer<'a>(newest: &mut Found<'a>, other: Found<'a>) {
-    // Sequence numbers are immune to wrong clocks, but each repository has its own.
-    let is_comparable = newest.0 == other.0;
-    let order = |backup: &CatalogEntry| (is_comparable.then_some(backup.sequence), backup.taken_ms);
-    if order(other.1) > order(newest.1) {
-        *newest = other;
-    }
-}
 
 fn row(cx: &BackupContext, volume: &str, state: CoverageState, newest: Option<Found>) -> v1::VolumeCoverage {
     v1::VolumeCoverage {
         volume: volume.into(),
         state: state.into(),
         policies: Vec::new(),
-        repository: newest.map(|(repository, _)| repository.into()),
-        backup: newest.map(|(_, backup)| cx.describe(backup, &[])),
+        repository: newest.map(|found| found.repository.into()),
+        backup: newest.map(|found| cx.describe(found.backup, &[])),
     }
 }
 
@@ -35,12 +24,14 @@ pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Cover
         let damaged = cx.damaged(&catalog.repository);
         for backup in catalog.backups.iter().filter(|backup| cx.sees(backup) && !damaged.contains(&backup.id))
         {
-            let found = (catalog.repository.as_str(), backup);
+            let found = Found { repository: &catalog.repository, backup };
             let newest = match cx.owner(backup) {
                 Some(volume) => owned.entry(volume).or_insert(found),
                 None => absent.entry((backup.volume.as_str(), backup.lineage.as_str())).or_insert(found),
             };
-            keep_newer(newest, found);
+            if found.seems_newer_than(newest) {
+                *newest = found;
+            }
         }
     }
 

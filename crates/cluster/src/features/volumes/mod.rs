@@ -7,6 +7,7 @@ mod commands;
 mod create;
 mod eviction;
 mod flatten;
+mod recover;
 mod settings;
 mod shrink;
 mod space;
@@ -70,6 +71,7 @@ impl Feature for Leader {
         calls::register(registry);
         clone::calls::register(registry);
         trash::calls::register(registry);
+        recover::register(registry);
     }
 
     fn maintain(&mut self, cx: &mut Context, phase: Phase) {

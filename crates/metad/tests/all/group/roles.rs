@@ -120,6 +120,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         ListSnapshots READERS ListSnapshotsRequest { volume: volume }
         ShowSnapshot READERS ShowSnapshotRequest { name: of(volume) }
         MeasureVolume VIEWERS MeasureVolumeRequest { name: volume, request_id: id }
+        ListRestorePoints VIEWERS ListRestorePointsRequest { name: volume }
         GetProperties VIEWERS GetPropertiesRequest { name: volume }
         CreateVolume CREATORS CreateVolumeRequest { name: volume }
         CloneVolume CREATORS CloneVolumeRequest { source: volume, name: "lab/w", request_id: id }
