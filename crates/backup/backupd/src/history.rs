@@ -50,6 +50,7 @@ impl History {
     /// Like [`History::load`], before a backup under `name` is added.
     pub async fn extend(job: &Job, repo: &Repo, id: u64, name: &str) -> Result<History> {
         let mut history = History::load(&job.daemon, repo, id, name).await?;
+        let loaded = history.lineage.id.clone();
         // After a failover, the old site may keep its diverged volume under another name.
         if let Some(newest) = history.backups.last().filter(|newest| newest.volume != name)
             && repo.owner(&newest.volume).await?.is_some_and(|owner| owner.cluster != repo.cluster)
@@ -59,7 +60,10 @@ impl History {
             history.backups.clear();
         }
         backup_rows::update(&job.daemon.control, &id.to_string(), |old: &mut Lineage| {
-            old.clone_from(&history.lineage)
+            // A recovery may have passed the lineage to another volume while the repository was being listed.
+            if old.id.is_empty() || old.id == loaded {
+                old.clone_from(&history.lineage);
+            }
         })
         .await?;
         Ok(history)
