@@ -5325,6 +5325,194 @@ impl ::prost::Name for StartLifecycle {
         "/blockd.stored.StartLifecycle".into()
     }
 }
+/// The `JobRow.work` of a recovery. It has either `snapshot` or `backup`. The result is a `v1.VolumeRecovered`.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct RecoverJob {
+    /// The name that the restored contents get.
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The name of the volume to which the point belongs.
+    #[prost(string, required, tag = "2")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(message, required, tag = "3")]
+    pub point: ::schema::v1::RestorePoint,
+    #[prost(message, optional, tag = "4")]
+    pub snapshot: ::core::option::Option<ViewId>,
+    #[prost(message, optional, tag = "5")]
+    pub backup: ::core::option::Option<::schema::rows::CatalogEntry>,
+    /// The volume that has `name` at the start, if there is one.
+    #[prost(message, optional, tag = "6")]
+    pub replaced: ::core::option::Option<ReplacedVolume>,
+    /// If a snapshot replaces its contents, the ID of the safety snapshot.
+    #[prost(message, required, tag = "7")]
+    pub safety_id: ::proto::SnapshotId,
+    /// If a backup replaces its contents, the name of the new volume until the swap.
+    #[prost(string, optional, tag = "8")]
+    pub temporary_name: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for RecoverJob {
+    const NAME: &'static str = "RecoverJob";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecoverJob".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecoverJob".into()
+    }
+}
+/// A volume at the start of its recovery.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ReplacedVolume {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+    /// A guest with a later epoch has opened the volume since.
+    #[prost(message, required, tag = "3")]
+    pub epoch: ::proto::Epoch,
+}
+impl ::prost::Name for ReplacedVolume {
+    const NAME: &'static str = "ReplacedVolume";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ReplacedVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ReplacedVolume".into()
+    }
+}
+/// The `JobRow.checkpoint` of a recovery.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct RecoverProgress {
+    #[prost(enumeration = "RecoverStage", required, tag = "1")]
+    pub stage: i32,
+    /// The generation of the safety snapshot in the replaced branch.
+    #[prost(message, optional, tag = "2")]
+    pub safety: ::core::option::Option<::proto::Generation>,
+    /// The task that restores the backup.
+    #[prost(message, optional, tag = "3")]
+    pub restore: ::core::option::Option<::proto::JobId>,
+    /// Set once the restored contents are complete.
+    #[prost(message, optional, tag = "4")]
+    pub restored: ::core::option::Option<RestoredVolume>,
+    /// As in `v1.VolumeRecovered`.
+    #[prost(string, optional, tag = "5")]
+    pub previous: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "6")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for RecoverProgress {
+    const NAME: &'static str = "RecoverProgress";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecoverProgress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecoverProgress".into()
+    }
+}
+/// The location of the restored contents.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RestoredVolume {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+}
+impl ::prost::Name for RestoredVolume {
+    const NAME: &'static str = "RestoredVolume";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RestoredVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RestoredVolume".into()
+    }
+}
+/// Starts a recovery. The result is a `JobStarted`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverStart {
+    #[prost(message, required, tag = "1")]
+    pub work: RecoverJob,
+    /// Creates the clone, if a snapshot is restored under a new name.
+    #[prost(message, optional, tag = "2")]
+    pub create: ::core::option::Option<VolumeCreate>,
+    /// Queues the restore of a backup.
+    #[prost(message, optional, tag = "3")]
+    pub restore: ::core::option::Option<BackupChange>,
+}
+impl ::prost::Name for RecoverStart {
+    const NAME: &'static str = "RecoverStart";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecoverStart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecoverStart".into()
+    }
+}
+/// Takes the next step of a recovery. If the step is impossible, the job fails.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverStep {
+    #[prost(message, required, tag = "1")]
+    pub job: ::proto::JobId,
+    /// The version of the job's row that the leader saw. With any other, the command has no effect.
+    #[prost(uint64, required, tag = "2")]
+    pub version: u64,
+    /// For a rollback, the placement of the new branch. Otherwise empty.
+    #[prost(message, required, tag = "3")]
+    pub plan: crate::core::placement::plan::Plan,
+    /// Ends the job with this error instead.
+    #[prost(message, optional, tag = "4")]
+    pub failure: ::core::option::Option<::schema::v1::ErrorDetail>,
+}
+impl ::prost::Name for RecoverStep {
+    const NAME: &'static str = "RecoverStep";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecoverStep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecoverStep".into()
+    }
+}
+/// The effect of a recovery's next step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RecoverStage {
+    /// Begins the safety snapshot.
+    Save = 0,
+    /// Rolls the volume back, once that snapshot is sealed.
+    RollBack = 1,
+    /// Takes the new volume over, once its restore has ended.
+    Restore = 2,
+    /// Puts the restored contents into service, once the leader has seen them pass their verification.
+    Verify = 3,
+}
+impl RecoverStage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Save => "RECOVER_STAGE_SAVE",
+            Self::RollBack => "RECOVER_STAGE_ROLL_BACK",
+            Self::Restore => "RECOVER_STAGE_RESTORE",
+            Self::Verify => "RECOVER_STAGE_VERIFY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RECOVER_STAGE_SAVE" => Some(Self::Save),
+            "RECOVER_STAGE_ROLL_BACK" => Some(Self::RollBack),
+            "RECOVER_STAGE_RESTORE" => Some(Self::Restore),
+            "RECOVER_STAGE_VERIFY" => Some(Self::Verify),
+            _ => None,
+        }
+    }
+}
 redacted!(Hold);
 redacted!(StoredAuthority);
 redacted!(ApiToken);

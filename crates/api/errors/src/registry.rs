@@ -475,6 +475,7 @@ error_codes! {
 
     /// A volume can be replaced only while it is detached and not on hold; `--as` restores into another volume. The
     /// command never destroys the previous contents, so you can repeat it with another snapshot or backup.
+    /// See `docs/guides/recovery.md#recover-one-volume`.
     NOT_RECOVERED = 2858, STATE, "Volume was not recovered"
 
     /// A cache has at least 1 MiB, or 0 to turn it off. An entry lives for at least a second, read-ahead is at most

@@ -1516,9 +1516,9 @@ pub struct RestoreWork {
     /// The name of the new volume.
     #[prost(string, required, tag = "3")]
     pub volume: ::prost::alloc::string::String,
-    /// The ID of the volume whose `Lineage` it continues.
-    #[prost(uint64, optional, tag = "4")]
-    pub replaces: ::core::option::Option<u64>,
+    /// The recovery of which this is a step. The volume then stays on hold, until that job has verified it.
+    #[prost(message, optional, tag = "4")]
+    pub recovery: ::core::option::Option<::proto::JobId>,
     /// Its size in bytes. The default is that of the backup.
     #[prost(uint64, optional, tag = "5")]
     pub size: ::core::option::Option<u64>,
@@ -1983,6 +1983,9 @@ pub struct RestoreResult {
     /// The members of the backup's group that have no backup of the same instant.
     #[prost(string, repeated, tag = "7")]
     pub unmatched_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The ID of the new volume.
+    #[prost(uint64, required, tag = "8")]
+    pub volume_id: u64,
 }
 impl ::prost::Name for RestoreResult {
     const NAME: &'static str = "RestoreResult";

@@ -1331,6 +1331,8 @@ pub enum EventKind {
     ProcedureCancelled = 191,
     /// Such a job has ended. The event is a warning if the job has failed.
     ProcedureEnded = 192,
+    /// The recovery of a volume has ended. The event is a warning unless the job has succeeded.
+    VolumeRecoveryEnded = 193,
 }
 impl EventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1492,6 +1494,7 @@ impl EventKind {
             Self::ProcedureStarted => "EVENT_KIND_PROCEDURE_STARTED",
             Self::ProcedureCancelled => "EVENT_KIND_PROCEDURE_CANCELLED",
             Self::ProcedureEnded => "EVENT_KIND_PROCEDURE_ENDED",
+            Self::VolumeRecoveryEnded => "EVENT_KIND_VOLUME_RECOVERY_ENDED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1650,6 +1653,7 @@ impl EventKind {
             "EVENT_KIND_PROCEDURE_STARTED" => Some(Self::ProcedureStarted),
             "EVENT_KIND_PROCEDURE_CANCELLED" => Some(Self::ProcedureCancelled),
             "EVENT_KIND_PROCEDURE_ENDED" => Some(Self::ProcedureEnded),
+            "EVENT_KIND_VOLUME_RECOVERY_ENDED" => Some(Self::VolumeRecoveryEnded),
             _ => None,
         }
     }
@@ -1710,6 +1714,8 @@ pub enum JobKind {
     FireDrill = 24,
     /// Drains and removes a drive that has a successor.
     Replace = 25,
+    /// Returns a volume to a snapshot or a backup, and verifies the result.
+    Recover = 26,
 }
 impl JobKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1744,6 +1750,7 @@ impl JobKind {
             Self::Shutdown => "JOB_KIND_SHUTDOWN",
             Self::FireDrill => "JOB_KIND_FIRE_DRILL",
             Self::Replace => "JOB_KIND_REPLACE",
+            Self::Recover => "JOB_KIND_RECOVER",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1775,6 +1782,7 @@ impl JobKind {
             "JOB_KIND_SHUTDOWN" => Some(Self::Shutdown),
             "JOB_KIND_FIRE_DRILL" => Some(Self::FireDrill),
             "JOB_KIND_REPLACE" => Some(Self::Replace),
+            "JOB_KIND_RECOVER" => Some(Self::Recover),
             _ => None,
         }
     }
@@ -1897,13 +1905,13 @@ pub struct Job {
     /// Whether it was asked to stop. It ends when a backup daemon has cleaned up.
     #[prost(bool, tag = "14")]
     pub cancel_requested: bool,
-    /// Its current step, or once it is done, its result. Only backup daemons and procedures report these.
+    /// Its current step, or once it is done, its result. Only backup daemons, procedures and recoveries report these.
     #[prost(string, tag = "15")]
     pub message: ::prost::alloc::string::String,
     /// The result for programs. It is one of the messages with the option `job_result`. Lists omit it.
     #[prost(message, optional, tag = "18")]
     pub result: ::core::option::Option<::schema::Any>,
-    /// The error of a backup daemon's latest attempt, or of a procedure.
+    /// The error of a backup daemon's latest attempt, of a procedure or of a recovery.
     #[prost(message, optional, tag = "17")]
     pub failure: ::core::option::Option<ErrorDetail>,
 }
@@ -7681,6 +7689,61 @@ impl ::prost::Name for RestorePoint {
         "/blockd.v1.RestorePoint".into()
     }
 }
+/// Request of the `RecoverVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverVolumeRequest {
+    /// Volume name. The volume need not exist any more.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The name of a `RestorePoint`, `latest-snapshot` or `latest-backup`.
+    #[prost(string, tag = "2")]
+    pub from: ::prost::alloc::string::String,
+    /// If not empty, a new volume with this name gets the contents, and the volume stays as it is.
+    #[prost(string, tag = "3")]
+    pub new_name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The repository of the point. It matters only if several have the backup, as after a repository was copied.
+    #[prost(string, optional, tag = "5")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for RecoverVolumeRequest {
+    const NAME: &'static str = "RecoverVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecoverVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecoverVolumeRequest".into()
+    }
+}
+/// The result of the job that `RecoverVolume` starts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeRecovered {
+    /// The volume that has the restored contents.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The point that was restored.
+    #[prost(message, optional, tag = "2")]
+    pub point: ::core::option::Option<RestorePoint>,
+    /// The snapshot or the volume that keeps the previous contents, if any were replaced.
+    #[prost(string, optional, tag = "3")]
+    pub previous: ::core::option::Option<::prost::alloc::string::String>,
+    /// What was not carried over, each with its remedy.
+    #[prost(string, repeated, tag = "4")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for VolumeRecovered {
+    const NAME: &'static str = "VolumeRecovered";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeRecovered".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeRecovered".into()
+    }
+}
 /// A volume's hold, without its ticket.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hold {
@@ -10939,10 +11002,6 @@ pub struct StartRestoreRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "7")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// The volume whose place the new one will take. If the backup is one of its own, its retention and its standbys
-    /// pass to the new volume.
-    #[prost(string, optional, tag = "8")]
-    pub replaces: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for StartRestoreRequest {
     const NAME: &'static str = "StartRestoreRequest";

@@ -113,6 +113,7 @@ method!(RollbackVolume, RollbackVolumeRequest, RolledBack);
 method!(MeasureVolume, MeasureVolumeRequest, VolumeSpace);
 method!(FlattenVolume, FlattenVolumeRequest, Job);
 method!(ListRestorePoints, ListRestorePointsRequest, RestorePoints);
+method!(RecoverVolume, RecoverVolumeRequest, Job);
 method!(SetAlertTarget, SetAlertTargetRequest, Done);
 method!(ListAlertTargets, ListRequest, AlertTargets);
 method!(TestAlertTarget, TestAlertTargetRequest, Done);

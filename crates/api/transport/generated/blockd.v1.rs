@@ -994,6 +994,13 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::RestorePoints>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ListRestorePoints", request.into_request()).await
         }
+        /// Starts a job that returns a volume to a snapshot or a backup, and verifies it. The current contents are kept.
+        pub async fn recover_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecoverVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/RecoverVolume", request.into_request()).await
+        }
         /// Adds a target for alerts, or replaces all its settings.
         pub async fn set_alert_target(
             &mut self,

@@ -52,11 +52,6 @@ pub fn tag_suffix(task: JobId) -> String {
     format!("-t{}", task.0)
 }
 
-/// Returns the ID of the lineage that begins with this volume. `cluster` is the cluster's ID in hexadecimal.
-pub fn lineage_id(cluster: &str, volume: u64) -> String {
-    format!("{cluster}/{volume}")
-}
-
 /// The settings of a volume that a backup records, so that a restore can create one like it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

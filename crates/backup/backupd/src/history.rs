@@ -3,7 +3,6 @@
 //! A repository files backups by name, but a volume can be renamed, and its name can pass to another. Each backup
 //! therefore carries the ID of a [`Lineage`]. At most one volume of all clusters adds backups to a lineage.
 
-use crate::format::lineage_id;
 use crate::repositories::Repo;
 use crate::{Daemon, Job, Result, volumes};
 use client::backup_rows::{self, Commit};
@@ -29,7 +28,7 @@ impl History {
     /// Lists the backups of the volume with this ID and current name.
     pub async fn load(daemon: &Daemon, repo: &Repo, id: u64, name: &str) -> Result<History> {
         let stored = backup_rows::get::<Lineage>(&daemon.control, &id.to_string()).await?;
-        let own = || Lineage { id: lineage_id(&repo.cluster, id), ..Lineage::default() };
+        let own = || Lineage { id: Lineage::initial_id(&repo.cluster, id), ..Lineage::default() };
         let mut history = History {
             lineage: stored.map_or_else(own, |stored| stored.value),
             backups: Vec::new(),
@@ -100,21 +99,6 @@ pub async fn inherit(job: &Job, id: u64, backup: &Manifest) -> Result<()> {
 pub async fn leave(job: &Job, commit: Commit, id: u64) -> Result<Commit> {
     let old = backup_rows::get::<Lineage>(&job.daemon.control, &id.to_string()).await?;
     Ok(old.iter().fold(commit, |commit, old| commit.put(&old.name, &fork(job, &old.value, &old.name))))
-}
-
-/// Adds to `commit` that the volume `new` continues the lineage of `old`, provided that `backup` belongs to it.
-pub async fn hand_over(
-    job: &Job,
-    repo: &Repo,
-    commit: Commit,
-    backup: &Manifest,
-    [old, new]: [u64; 2],
-) -> Result<Commit> {
-    let own = History::load(&job.daemon, repo, old, &backup.volume).await?.lineage;
-    if own.id != lineage(backup) {
-        return Ok(commit);
-    }
-    Ok(commit.put(&new.to_string(), &own).put(&old.to_string(), &fork(job, &own, &old.to_string())))
 }
 
 /// Like [`repository::cluster::find`], but the name of an existing volume stands for that volume's own backups, if it

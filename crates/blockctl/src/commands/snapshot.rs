@@ -178,7 +178,7 @@ pub struct Create {
 }
 
 /// Returns the current time in a form that can be part of a name, such as `20261226-140509`.
-pub fn time_suffix() -> String {
+fn time_suffix() -> String {
     let now = now_ms();
     let digits = |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>();
     format!("{}-{}", digits(&format_date(now)[..10]), digits(&time_of_day(now)))

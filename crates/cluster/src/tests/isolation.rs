@@ -292,14 +292,19 @@ fn a_call_about_another_project_or_the_cluster_is_forbidden() {
 fn data_neither_enters_nor_leaves_the_project() {
     let mut fleet = site();
     let trashed = fleet.state.find_trashed("zebra/deleted").unwrap();
-    let restore = |backup: &str, replaces: Option<&str>| {
-        let request = v1::StartRestoreRequest {
-            backup: backup.into(),
-            name: "lab/new".into(),
-            replaces: replaces.map(String::from),
+    let restore = |backup: &str| {
+        let request =
+            v1::StartRestoreRequest { backup: backup.into(), name: "lab/new".into(), ..Default::default() };
+        Request::new(rpc::StartRestore, request)
+    };
+    let recover = |name: &str, new_name: &str| {
+        let request = v1::RecoverVolumeRequest {
+            name: name.into(),
+            from: "latest-backup".into(),
+            new_name: new_name.into(),
             ..Default::default()
         };
-        Request::new(rpc::StartRestore, request)
+        Request::new(rpc::RecoverVolume, request)
     };
     fleet.caller = Some(member());
     for request in [
@@ -309,12 +314,13 @@ fn data_neither_enters_nor_leaves_the_project() {
         rename_request("lab/parent", "zebra/new"),
         restore_request(&trashed.to_string(), Some("lab/new")),
         restore_request("lab/deleted", Some("zebra/new")),
-        restore("lab/parent", Some("zebra/parent")),
+        recover("zebra/parent", "lab/new"),
+        recover("lab/parent", "zebra/new"),
     ] {
         assert_eq!(fleet.code(request.clone()), Err(ErrorCode::FORBIDDEN), "{request:?}");
     }
-    assert_eq!(fleet.code(restore("zebra/parent", None)), Err(ErrorCode::BACKUP_NOT_FOUND));
-    assert_eq!(fleet.code(restore("lab/parent", None)), Ok(()));
+    assert_eq!(fleet.code(restore("zebra/parent")), Err(ErrorCode::BACKUP_NOT_FOUND));
+    assert_eq!(fleet.code(restore("lab/parent")), Ok(()));
 }
 
 #[test]

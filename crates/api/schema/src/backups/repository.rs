@@ -23,6 +23,13 @@ impl CatalogEntry {
 }
 
 impl Lineage {
+    /// Returns the ID of the lineage that begins with this volume. `cluster` is the cluster's ID in hexadecimal.
+    /// Repositories contain these IDs, so their form must never change.
+    #[must_use]
+    pub fn initial_id(cluster: &str, volume: u64) -> String {
+        format!("{cluster}/{volume}")
+    }
+
     /// Returns the [`CatalogEntry::lineage`] for the lineage with this ID.
     #[must_use]
     pub fn hash(id: &str) -> String {

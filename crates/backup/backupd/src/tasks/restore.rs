@@ -147,7 +147,8 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         .with_exit(exit::USAGE)
         .fix(format!("omit --size, or give at least {}", manifest.size)));
     }
-    let reason = format!("being restored; to follow that, run: blockctl job wait {}", job.id());
+    let holder = work.recovery.unwrap_or(job.id());
+    let reason = format!("being restored; to follow that, run: blockctl job wait {holder}");
     let spec = transfer::spec_of(&manifest);
     let new = NewVolume {
         name,
@@ -162,7 +163,10 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     mark_incomplete(job, name).await?;
     let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::zeroes(), work.bwlimit).await?;
     job.check_cancelled().await?;
-    job.remember(|saved| saved.is_complete = true).await?;
+    // A recovery takes the volume over only from a task that is done, so the cleanup must not leave it behind.
+    if work.recovery.is_none() {
+        job.remember(|saved| saved.is_complete = true).await?;
+    }
     remove_marker(job, name).await?;
     unpin(job, &work.repository).await;
     let omitted = volumes::omitted_properties(job);
@@ -184,15 +188,16 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     let result = RestoreResult {
         backup: manifest.id.clone(),
         volume: name.clone(),
+        volume_id: volume.id,
         size_bytes: size,
         written_bytes: applied.written_bytes,
         downloaded_bytes: applied.downloaded_bytes,
         omitted_properties: omitted,
         unmatched_volumes: unmatched,
     };
-    let mut commit = Commit::new().release(volume.id).event(EventKind::BackupRestored, &message);
-    if let Some(old) = work.replaces {
-        commit = crate::history::hand_over(job, &repo, commit, &manifest, [old, volume.id]).await?;
+    let mut commit = Commit::new().event(EventKind::BackupRestored, &message);
+    if work.recovery.is_none() {
+        commit = commit.release(volume.id);
     }
     Ok(Outcome::new(message, &result).with(commit))
 }

@@ -66,7 +66,6 @@ impl Restore {
         }
         let properties = values::unique_keys(&self.set)?.into_iter().collect();
         let request = v1::StartRestoreRequest {
-            replaces: None,
             repository: self.source.choice.repository,
             backup,
             name: volume.clone(),

@@ -137,7 +137,7 @@ fn migration_text(migration: &v1::Migration) -> String {
     format!("to {node}{}, permitted until {until}", text_if(migration.force, " by force"))
 }
 
-pub fn fault_text(fault: &v1::Fault) -> String {
+fn fault_text(fault: &v1::Fault) -> String {
     fault.describe(&lasting(fault.since_ms))
 }
 

@@ -32,11 +32,6 @@ pub struct Verify {
 }
 
 impl Verify {
-    /// Returns the verification of a volume without a repair, and without a limit on its time.
-    pub fn of(volume: &str) -> Verify {
-        Verify { volume: volume.into(), repair: false, timeout: Duration::MAX }
-    }
-
     pub async fn run(self, context: &Context) -> Result<Output> {
         let start = Instant::now();
         let control = context.control()?;

@@ -112,6 +112,14 @@ pub(crate) fn forget_grants(state: &mut MetaState, volume: VolumeId) {
     }
 }
 
+/// Passes the grants of a volume to the volume that has replaced it.
+pub(crate) fn move_grants(state: &mut MetaState, from: VolumeId, to: VolumeId) {
+    for (user, read_only) in grants_for(state, from) {
+        state.features.access.grants.insert((to, user), Grant { read_only });
+    }
+    forget_grants(state, from);
+}
+
 /// Returns the users that have a grant for the volume, each with whether it is read-only.
 pub fn grants_for(state: &MetaState, volume: VolumeId) -> Vec<(String, bool)> {
     let onwards = state.access().grants.range((volume, String::new())..);

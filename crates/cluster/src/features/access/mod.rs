@@ -21,7 +21,7 @@ mod users;
 
 pub use daemons::{found, may_rejoin};
 pub use grants::{access_list, grants_for};
-pub(crate) use grants::{forget_grants, grant_to_creator};
+pub(crate) use grants::{forget_grants, grant_to_creator, move_grants};
 pub use login::INVITATION_TTL_MS;
 pub(crate) use users::revoke_project_members;
 

@@ -7,8 +7,8 @@ use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::calls::scope::changes_readers;
 use crate::features::projects;
 use errors::{ErrorCode, Failure, exit};
-use proto::VolumeId;
 use proto::names::project_of;
+use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
 use schema::backups::Retention;
 use schema::properties::Property;
@@ -117,15 +117,17 @@ fn find_backup<'a>(cx: &'a BackupContext, repository: &str, name: &str) -> Resul
 }
 
 pub fn start_restore<'a>(cx: &'a BackupContext, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
+    plan_restore(cx, request, None)
+}
+
+/// Checks and authorizes a restore, which may be a step of the job `recovery`.
+pub fn plan_restore<'a>(
+    cx: &'a BackupContext,
+    request: v1::StartRestoreRequest,
+    recovery: Option<JobId>,
+) -> Result<Plan<'a>> {
     let v1::StartRestoreRequest {
-        repository,
-        mut backup,
-        name: volume,
-        size,
-        mut properties,
-        bwlimit,
-        replaces,
-        ..
+        repository, mut backup, name: volume, size, mut properties, bwlimit, ..
     } = request;
     if !properties.is_empty() || bwlimit.is_some() {
         cx.require(DIRECT_BACKUPS)?;
@@ -155,21 +157,17 @@ pub fn start_restore<'a>(cx: &'a BackupContext, request: v1::StartRestoreRequest
                 .with_exit(exit::CONFLICT);
         return Err(failure
             .cause("a restore never overwrites a volume")
-            .fix("restore under another name, and then rename the volumes")
+            .fix("restore under another name, or replace its contents with blockctl volume recover")
             .into());
     }
     projects::check_new_name(cx.state, &volume)?;
-    if replaces.as_ref().is_some_and(|old| changes_readers(old, &volume)) {
-        cx.require(COPY_OUT)?;
-    }
-    let replaces = replaces.map(|old| find_volume(cx.state, &old)).transpose()?.map(|id| id.0);
     // Creating the volume checks the quotas too, but a dry run never gets there.
     if let Some(size) = size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)) {
         projects::check_new_size(cx.state, &volume, size)?;
     }
     start(
         cx,
-        vec![Work::Restore(RestoreWork { repository, backup, volume, replaces, size, properties, bwlimit })],
+        vec![Work::Restore(RestoreWork { repository, backup, volume, recovery, size, properties, bwlimit })],
     )
 }
 

@@ -23,7 +23,7 @@ pub(super) mod context;
 mod coverage;
 mod daemons;
 mod housekeeping;
-mod jobs;
+pub(super) mod jobs;
 pub(super) mod order;
 pub(super) mod plan;
 mod policies;

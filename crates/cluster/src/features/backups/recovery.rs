@@ -2,7 +2,12 @@
 
 use super::context::BackupContext;
 use super::order::Found;
-use schema::rows::{CatalogEntry, RepositoryConfig};
+use crate::state::MetaState;
+use crate::stored::BackupChange;
+use proto::{JobId, VolumeId};
+use schema::backups::state::SharedRow;
+use schema::rows::{CatalogEntry, Lineage, PolicyStatus, RepositoryConfig};
+use schema::v1;
 use std::cmp::Ordering;
 
 /// The backups of one volume in all repositories.
@@ -52,4 +57,46 @@ fn pop_newest<'a>(lists: &mut [Vec<Found<'a>>]) -> Option<Found<'a>> {
     let ends = lists.iter().enumerate().filter_map(|(index, list)| Some((index, *list.last()?)));
     let (index, _) = ends.reduce(|best, next| if next.1.seems_newer_than(&best.1) { next } else { best })?;
     lists[index].pop()
+}
+
+/// Ends the hold that a complete restore has left on its volume for a recovery, if that hold still exists.
+pub(crate) fn release_restored(state: &mut MetaState, at: u64, volume: VolumeId) {
+    if state.hold(volume).is_some_and(|hold| hold.kind() == v1::HoldKind::Restoring) {
+        let mut change = BackupChange::default();
+        change.commit.holds.push(v1::HoldChange { volume: volume.0, ..Default::default() });
+        change.write(state, at);
+    }
+}
+
+/// Lets the volume `new`, which `job` has restored from `backup`, take the place of `old` in all that concerns backups.
+pub(crate) fn hand_over(
+    state: &mut MetaState,
+    at: u64,
+    job: JobId,
+    backup: &CatalogEntry,
+    [old, new]: [VolumeId; 2],
+) {
+    let tables = state.backups();
+    let mut change = BackupChange::default();
+
+    let cluster = state.header().cluster.as_ref().map_or(0, |cluster| cluster.id.0);
+    let initial =
+        Lineage { id: Lineage::initial_id(&format!("{cluster:032x}"), old.0), ..Lineage::default() };
+    let mut lineage = tables.value::<Lineage>(&old.0.to_string()).unwrap_or(initial);
+    // Retention and standbys follow the lineage, so unrelated contents must not continue it.
+    if Lineage::hash(&lineage.id) == backup.lineage {
+        let fork = Lineage { id: format!("{}/{}-{job}", lineage.id, old.0), ..Lineage::default() };
+        lineage.names.insert(backup.volume.clone());
+        change.commit.put.push(fork.to_row(&old.0.to_string()));
+        change.commit.put.push(lineage.to_row(&new.0.to_string()));
+    }
+
+    // The new volume has the labels from its backup. The cluster must warn if no policy selects those.
+    for mut status in tables.all::<PolicyStatus>() {
+        if status.value.covered.remove(&old) {
+            status.value.covered.insert(new);
+            change.commit.put.push(status.value.to_row(&status.name));
+        }
+    }
+    change.write(state, at);
 }

@@ -30,9 +30,7 @@ pub fn warning(cx: &BackupContext) -> Option<v1::HealthCheck> {
 fn is_left_behind(cx: &BackupContext, volume: &v1::VolumeSummary) -> bool {
     let mut works = cx.backups().pending_tasks().map(|task| &task.work);
     match volume.hold.as_ref().map(|hold| hold.kind()) {
-        Some(HoldKind::Restoring) => {
-            !works.any(|work| matches!(work, Work::Restore(work) if work.volume == volume.name))
-        }
+        Some(HoldKind::Restoring) => cx.state.job_locking(&volume.name).is_none(),
         Some(HoldKind::Drill) => !works.any(|work| matches!(work, Work::Drill(_))),
         _ => false,
     }

@@ -30,6 +30,7 @@ use clone::CloneTracker;
 use eviction::Shortages;
 use proto::Time;
 use proto::control::MetaResponse;
+use recover::Recoveries;
 use schema::v1;
 use space::SpaceMeasurements;
 use trash::TrashTimer;
@@ -43,6 +44,7 @@ schema::tables! {
 #[derive(Debug, Default)]
 pub(crate) struct Leader {
     clones: CloneTracker,
+    recoveries: Recoveries,
     shortages: Shortages,
     trash_timer: TrashTimer,
     spaces: SpaceMeasurements,
@@ -77,19 +79,27 @@ impl Feature for Leader {
     fn maintain(&mut self, cx: &mut Context, phase: Phase) {
         match phase {
             Phase::Requests => self.clones.maintain(cx),
-            Phase::Timers => self.trash_timer.maintain(cx),
+            Phase::Timers => {
+                self.trash_timer.maintain(cx);
+                self.recoveries.maintain(cx);
+            }
             Phase::Relief => self.shortages.relieve_critical_drives(cx, &mut self.spaces),
             Phase::Measurements => self.spaces.maintain(cx),
         }
     }
 
     fn next_wake(&self) -> Time {
-        self.clones.next_wake().min(self.trash_timer.next_wake()).min(self.spaces.next_wake())
+        self.clones
+            .next_wake()
+            .min(self.trash_timer.next_wake())
+            .min(self.spaces.next_wake())
+            .min(self.recoveries.next_wake())
     }
 
     fn notice(&mut self, cx: &mut Context, notice: &Notice) {
         match notice {
             Notice::BecameLeader => {
+                self.recoveries = Recoveries::default();
                 self.shortages = Shortages::default();
                 self.trash_timer = TrashTimer::default();
                 self.spaces = SpaceMeasurements::default();

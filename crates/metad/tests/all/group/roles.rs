@@ -148,6 +148,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         RewindVolumes OPERATORS RewindVolumesRequest { names: ["lab/w", volume].map(String::from), request_id: id }
         RewindVolumes OPERATORS RewindVolumesRequest { names: [volume.to_owned()], check_only: true }
         RollbackVolume OPERATORS RollbackVolumeRequest { name: of(volume), request_id: id }
+        RecoverVolume OPERATORS RecoverVolumeRequest { name: volume }
         FlattenVolume OPERATORS FlattenVolumeRequest { name: volume }
         VerifyVolume OPERATORS VerifyVolumeRequest { name: volume, request_id: id }
         MigrateVolume OPERATORS MigrateVolumeRequest { name: volume }

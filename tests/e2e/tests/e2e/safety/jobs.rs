@@ -144,13 +144,15 @@ fn a_volume_keeps_its_backups_if_its_recovery_is_cancelled_or_interrupted() -> R
 
     let (command, job) = start_recovery()?;
     cluster.ctl(&format!("job cancel {job} --yes"))?;
-    command.wait()?.mentions(&["volume v is unchanged"])?;
+    command.wait()?.mentions(&["the job has not changed volume v"])?;
     check(&cluster, "v", damaged)?;
     assert_eq!(backup_ids(&cluster, "v")?, backups);
 
     let (command, job) = start_recovery()?;
     drop(command);
     assert_eq!(ended(&cluster, &job)?["state"], "done");
+    // The recovery outlasts its restore, and needs no client for the verification and the swap.
+    cluster.ctl("job wait")?;
     check(&cluster, "v", good)?;
     assert_eq!(backup_ids(&cluster, "v")?, backups);
     let previous = cluster.volumes()?.into_iter().find(|name| name.starts_with("v-before-"));

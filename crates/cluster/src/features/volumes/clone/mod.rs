@@ -340,11 +340,11 @@ impl Attempt {
     }
 }
 
-fn safety_name(id: u128) -> String {
+pub(super) fn safety_name(id: u128) -> String {
     format!("before-rollback-{:08x}", id >> 96)
 }
 
-fn plan_rollback(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {
+pub(super) fn plan_rollback(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {
     let state = cx.state;
     let row = &state.branches()[&state.volumes()[&volume].branch];
     let geometry = Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
@@ -353,7 +353,7 @@ fn plan_rollback(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {
 
 /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives
 /// accept more. Stale replicas are followed only if the in-sync ones are too few.
-fn plan_like(
+pub(super) fn plan_like(
     cx: &Context,
     parent: BranchId,
     class: Class,

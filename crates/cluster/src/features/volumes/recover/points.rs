@@ -40,6 +40,9 @@ pub(super) fn list(
         }
         None => vec!["It does not exist".to_owned()],
     };
+    if let Some(job) = super::pending_recovery(view.state, name) {
+        findings.push(format!("It is being recovered. To follow that, run: blockctl job wait {job}"));
+    }
     findings.append(&mut listed.findings);
     Ok(v1::RestorePoints { findings, ..listed })
 }

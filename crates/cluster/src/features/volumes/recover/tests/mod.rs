@@ -1,5 +1,6 @@
 //! Tests of recoveries. They write the rows that the backup daemons would.
 
+mod jobs;
 mod points;
 
 use crate::testing::MIB;
