@@ -6,6 +6,7 @@ mod definitions;
 mod error;
 
 mod keys;
+mod recover;
 mod spec;
 mod tiers;
 mod watch;
