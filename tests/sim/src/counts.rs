@@ -147,6 +147,7 @@ counted! {
         Degraded = "volumes created or grown without all their replicas",
         CopiesChanged = "changes of the number of copies",
         Rollback = "rollbacks",
+        Recovered = "volumes recovered and verified",
         Minute = "minutes of rewind history",
         Aged = "volumes with hundreds of rewind points",
         VolumeDelete = "volumes deleted",

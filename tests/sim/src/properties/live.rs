@@ -9,6 +9,7 @@ use crate::workload::guest::ClientState;
 use crate::world::{Phase, Scheduled, World};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{Span, Time};
+use schema::v1::JobKind;
 
 /// Blocks per request in the final read.
 const BLOCKS_PER_READ: u64 = 32;
@@ -61,6 +62,9 @@ impl World {
         }
         if let Some(reason) = self.pending_follow().or_else(|| self.pending_low_latency()) {
             return Some(reason);
+        }
+        if let Some(job) = self.metad.state.pending_jobs().find(|job| job.kind() == JobKind::Recover) {
+            return Some(format!("job {}, which recovers {}, has not ended", job.id, job.target));
         }
         let mut stores = (0..self.hosts.len()).flat_map(|host| self.stores(host));
         if let Some((drive, store)) = stores.find(|(_, store)| !store.uncompared().is_empty()) {

@@ -303,6 +303,12 @@ impl World {
         if op.is::<stored::Balance>() && !self.metad.state.slowed_branches().is_empty() {
             self.counts.operator(Operator::LowLatency);
         }
+        if let Some(step) = op.get::<stored::RecoverStep>()
+            && has_effect
+            && self.metad.state.jobs().get(&step.job).is_some_and(|job| job.result.is_some())
+        {
+            self.counts.operator(Operator::Recovered);
+        }
         if op.is::<stored::VolumeResize>() {
             self.counts.operator(Operator::Grown);
         }

@@ -342,6 +342,15 @@ impl World {
         };
         let mut request = Request::new(rpc::RollbackVolume, message);
         if let Some(id) = safety {
+            // A recovery takes the same steps as a job, which outlives the leader, and then verifies the volume.
+            if (id.0 >> 96).is_multiple_of(2) {
+                let name = self.volumes[v].name.clone();
+                let from = format!("{name}@{}", row.name);
+                request = Request::new(
+                    rpc::RecoverVolume,
+                    v1::RecoverVolumeRequest { name, from, ..Default::default() },
+                );
+            }
             request = self.with_safety_snapshot(request, id);
         }
         if self.rng.permille(100) {
