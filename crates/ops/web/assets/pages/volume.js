@@ -7,6 +7,7 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { backUp } from '../tasks/backups.js';
 import { editVolume, moveVolume } from '../tasks/catalog.js';
+import { recoverVolume } from '../tasks/recover.js';
 import { rewindVolume } from '../tasks/rewind.js';
 import {
   cloneVolume,
@@ -211,6 +212,7 @@ export function open({ name, reload }) {
         canBackUp && action('Back up', () => backUp({ volume: name })),
         !volume.hold && action('Clone', () => cloneVolume({ volume: name })),
         !volume.hold && action('Rewind', () => rewindVolume(volume)),
+        action('Recover', () => recoverVolume(name)),
         action('Grow', () => growVolume(volume)),
         action('Edit', () => editVolume(name)),
         action('Rename', () => renameVolume(volume)),

@@ -286,6 +286,10 @@ fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
     press_in_tree("Roll back")?;
     submit(browser, "confirm", "web", "Rolled back volume web")?;
     cluster.wait("web", "healthy")?;
+    press("Recover")?;
+    browser.fill("//dialog//input[@name='confirm']", &format!("web{ENTER}"))?;
+    browser.wait_for("//dialog//p[contains(., 'Recovered volume web from snapshot web@monday')]")?;
+    browser.click("//dialog//button[.='Close']")?;
 
     cluster.command("snapshot create web@labelled --label").arg(format!("note={MARKUP}")).run()?;
     browser.wait_for(&format!("//span[.='note={MARKUP}']"))?;
