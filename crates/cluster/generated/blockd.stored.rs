@@ -3041,6 +3041,9 @@ pub struct EnrolledMetad {
     /// Its key ID.
     #[prost(message, required, tag = "3")]
     pub key: ::proto::PublicKeyId,
+    /// Set once its removal has begun.
+    #[prost(message, optional, tag = "4")]
+    pub departure: ::core::option::Option<Departure>,
 }
 impl ::prost::Name for EnrolledMetad {
     const NAME: &'static str = "EnrolledMetad";
@@ -3050,6 +3053,23 @@ impl ::prost::Name for EnrolledMetad {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.EnrolledMetad".into()
+    }
+}
+/// The decision to remove a metad.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Departure {
+    /// Whether its host is being locked out. The join tokens that it creates until its removal are then cancelled too.
+    #[prost(bool, required, tag = "1")]
+    pub is_revocation: bool,
+}
+impl ::prost::Name for Departure {
+    const NAME: &'static str = "Departure";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Departure".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Departure".into()
     }
 }
 /// A join token. It expires as soon as either clock says so, because the wall clock can be set back and the uptime
@@ -3324,6 +3344,26 @@ impl ::prost::Name for MetadMove {
         "/blockd.stored.MetadMove".into()
     }
 }
+/// Removes a node, and begins the departure of a metad. The result is a `v1.RemovedHost`.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct HostRemove {
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub node: ::core::option::Option<::proto::NodeId>,
+    #[prost(uint64, optional, tag = "3")]
+    pub metad: ::core::option::Option<u64>,
+}
+impl ::prost::Name for HostRemove {
+    const NAME: &'static str = "HostRemove";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.HostRemove".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.HostRemove".into()
+    }
+}
 /// Revokes a metad, which must not be a member of the Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct MetadRemove {
@@ -3341,9 +3381,11 @@ impl ::prost::Name for MetadRemove {
     }
 }
 /// Revokes the certificate of a node, even a running one, until the node is readmitted. The node keeps its drives and
-/// replicas. Unused tokens are cancelled, because its host may have created some.
+/// replicas. Unused tokens are cancelled, because its host may have created some. The departure of the host's metad
+/// begins. The result is a `v1.RemovedHost`.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct NodeRevoke {
+    /// The name of a node or a witness, or a node's ID in the form `n3`.
     #[prost(string, required, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }

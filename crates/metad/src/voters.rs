@@ -1,17 +1,21 @@
 //! Chooses the voters among the enrolled metads. See `docs/decisions/0031-voters-and-copies-follow-the-hosts.md`.
 //!
 //! The leader looks at the group periodically and makes at most one change. [`next_change`] decides, and
-//! [`Members`] makes the change with the same checks as for an administrator.
+//! [`Members`] makes the change with the same checks as for an administrator. The leader also completes the removal of
+//! a metad that a call has only begun.
 
 use crate::driver::Driver;
 use crate::raft::types::MetadId;
 use crate::rpc::members::Members;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The interval between looks at the group, and the delay after a change has failed.
 const INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a leader leaves a departure to the retry of its call. That retry may arrive through the departing metad, and
+/// would be refused once its certificate is revoked.
+const DEPARTURE_DELAY: Duration = Duration::from_secs(5);
 
 /// An enrolled metad as the leader sees it.
 #[derive(Clone, Debug)]
@@ -52,11 +56,14 @@ fn next_change(metads: &[Candidate], leader: MetadId) -> Option<Change> {
 
 /// Keeps the voters right whenever this metad is the leader. Never returns.
 pub async fn run(members: Members, driver: Driver) {
+    let mut departures = BTreeMap::new();
     loop {
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         if members.leadership.check().is_err() {
+            departures.clear();
             continue;
         }
+        complete_departures(&members, &mut departures).await;
         let result = match plan(&members, &driver).await {
             None => members.finish_change().await,
             Some(Change::Promote(id)) => members.promote(id, "").await,
@@ -69,14 +76,32 @@ pub async fn run(members: Members, driver: Driver) {
     }
 }
 
+/// Removes the metads whose departure is overdue. `due` has the time of the next attempt for each.
+async fn complete_departures(members: &Members, due: &mut BTreeMap<MetadId, Instant>) {
+    let leaving = members.leaving();
+    due.retain(|id, _| leaving.contains(id));
+    for id in leaving {
+        let now = Instant::now();
+        if now < *due.entry(id).or_insert(now + DEPARTURE_DELAY) {
+            continue;
+        }
+        if let Err(status) = members.retire(id, false).await {
+            tracing::warn!(metad = id, error = status.message(), "cannot remove a metad yet; retrying");
+            due.insert(id, now + DEPARTURE_DELAY);
+        }
+    }
+}
+
 /// Returns the next change. Standbys are contacted only if one of them is needed.
 async fn plan(members: &Members, driver: &Driver) -> Option<Change> {
     let read = driver.read(|state| {
         let zones = state.nodes().values().map(|node| (node.name.clone(), node.zone.clone()));
         state.settings().auto_voters.then(|| (state.access().metads().clone(), BTreeMap::from_iter(zones)))
     });
-    let (enrolled, zones) = read.await.ok()??;
+    let (mut enrolled, zones) = read.await.ok()??;
     let voters = members.voters()?;
+    // A metad that has left the group only looks like a standby.
+    enrolled.retain(|id, metad| metad.departure.is_none() || voters.contains_key(id));
     let mut metads: Vec<Candidate> = Vec::new();
     for (id, metad) in &enrolled {
         let zone = zones.get(&metad.name).cloned().unwrap_or_default();

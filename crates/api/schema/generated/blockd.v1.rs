@@ -481,6 +481,9 @@ pub struct EnrolledMetad {
     /// True for a voter, false for a standby.
     #[prost(bool, tag = "4")]
     pub voter: bool,
+    /// True if its removal has begun. The leader completes the removal as soon as the quorum allows.
+    #[prost(bool, tag = "5")]
+    pub leaving: bool,
 }
 impl ::prost::Name for EnrolledMetad {
     const NAME: &'static str = "EnrolledMetad";
@@ -490,6 +493,29 @@ impl ::prost::Name for EnrolledMetad {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.EnrolledMetad".into()
+    }
+}
+/// The daemons of a host that was removed or locked out.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemovedHost {
+    /// Name of the host.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Id of its node. A witness has none.
+    #[prost(uint32, optional, tag = "2")]
+    pub node: ::core::option::Option<u32>,
+    /// Id of its metad, if it had one.
+    #[prost(uint64, optional, tag = "3")]
+    pub metad: ::core::option::Option<u64>,
+}
+impl ::prost::Name for RemovedHost {
+    const NAME: &'static str = "RemovedHost";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemovedHost".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemovedHost".into()
     }
 }
 /// Tells whether the condition that a call checks is met.
@@ -2852,7 +2878,7 @@ impl ::prost::Name for SetMaintenanceRequest {
 /// Request of the `RemoveNode` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeRequest {
-    /// Node name, or node id in the form `n3`.
+    /// Name of a node or a witness, or node id in the form `n3`.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
@@ -4902,7 +4928,7 @@ impl ::prost::Name for RotateCaResponse {
 /// Request of the `RevokeNode` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeNodeRequest {
-    /// Node name.
+    /// Name of a node or a witness, or node id in the form `n3`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.

@@ -201,11 +201,11 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/DrainNode", request.into_request()).await
         }
-        /// Removes a node from the cluster.
+        /// Removes a node and the metad on its host, or a witness. Nothing is removed unless both can be.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::RemovedHost>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/RemoveNode", request.into_request()).await
         }
         /// Renames a node, and the metad on its host. The node may be running.
@@ -591,11 +591,12 @@ pub mod cluster_service_client {
         > {
             crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/CheckApiToken", request.into_request()).await
         }
-        /// Revokes the certificate of a node, even a running one, and cancels all unused join tokens.
+        /// Locks a host out, even a running one: revokes its node's certificate, removes its metad, and cancels all unused join
+        /// tokens. Nothing changes if the quorum needs that metad.
         pub async fn revoke_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+        ) -> std::result::Result<tonic::Response<super::RemovedHost>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.AccessService/RevokeNode", request.into_request()).await
         }
         /// Allows a user to open a volume and its snapshots with NBD over TCP. It replaces an earlier grant.

@@ -295,88 +295,32 @@ async fn maintenance(context: &Context, node: Option<String>, on: bool) -> Resul
     Ok(Output::new("node.maintenance/1", json::of(&node), text))
 }
 
-/// The daemons that are enrolled under one name. At least one of them exists.
-struct HostDaemons {
-    name: String,
-    /// A witness has no node, and neither has a host whose removal was interrupted.
-    has_node: bool,
-    metad: Option<u64>,
-}
-
-impl HostDaemons {
-    async fn find(change: &Change, node: &str) -> Result<HostDaemons> {
-        let shown = change.control().call(v1::ShowNodeRequest { node: node.into() }, Rpc::show_node).await;
-        let name = shown.as_ref().map_or(node, |shown| &shown.name).to_owned();
-        let metads = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
-        let metad = metads.iter().find(|metad| metad.name == name).map(|metad| metad.id);
-        let has_node = match shown {
-            Err(ControlError::Refused(_)) if metad.is_some() => false,
-            shown => shown.map(|_| true)?,
-        };
-        Ok(HostDaemons { name, has_node, metad })
-    }
-}
-
-async fn remove_metad(change: &Change, id: u64) -> Result<()> {
-    let Err(error) = change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await
-    else {
-        return Ok(());
-    };
-    // A leader that removes itself makes the client repeat the request, possibly after it has taken effect.
-    let listed = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await;
-    if listed.is_ok_and(|listed| listed.metads.iter().all(|metad| metad.id != id)) {
-        Ok(())
-    } else {
-        Err(error)
-    }
-}
-
 async fn remove(context: &Context, node: String) -> Result<Output> {
-    let action = format!("remove node {node}");
-    let change = context.destructive_change(&action, &node)?;
-    let HostDaemons { name, has_node, metad } = HostDaemons::find(&change, &node).await?;
-    if let Some(id) = metad {
-        // Nothing is removed unless both parts can be.
-        remove_metad(&Change::new(context.control()?, &action, true), id).await?;
-    }
-    if has_node {
-        change.send(v1::RemoveNodeRequest { node, request_id: request_id() }, Rpc::remove_node).await?;
-    }
-    let mut text = format!("Removed node {name}");
-    if let Some(id) = metad {
-        remove_metad(&change, id).await?;
+    let change = context.destructive_change(&format!("remove node {node}"), &node)?;
+    let request = v1::RemoveNodeRequest { node, request_id: request_id() };
+    let Some(host) = change.send(request, Rpc::remove_node).await? else { return Ok(change.preview()) };
+    let mut text = format!("Removed node {}", host.name);
+    if host.metad.is_some() {
         text += " and its metad\nTo use the host again, run this on it: blockctl node reset";
     }
-    Ok(change.done("node.remove/1", text))
+    Ok(Output::message("node.remove/1", text))
 }
 
 async fn revoke(context: &Context, node: String) -> Result<Output> {
+    const ADVICE: &str = "had access to the CA's key. Check `node list --metads`, `node list` and `user list`, and \
+                          then run: blockctl cluster rotate-ca";
     let change = context.destructive_change(&format!("lock node {node} out of the cluster"), &node)?;
-    let HostDaemons { name, has_node, metad } = HostDaemons::find(&change, &node).await?;
-    // The metad goes first, because it could create new tokens.
-    if let Some(id) = metad {
-        remove_metad(&change, id).await?;
-    }
-    let result = if has_node {
-        change
-            .send(v1::RevokeNodeRequest { name: name.clone(), request_id: request_id() }, Rpc::revoke_node)
-            .await
-    } else {
-        change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await
-    };
-    let mut text = format!("Revoked {name}");
-    if metad.is_some() {
-        text += "\nIts metad had access to the CA's key. Check `node list --metads`, `node list` and `user list`, \
-                 and then run: blockctl cluster rotate-ca";
-    }
+    let request = v1::RevokeNodeRequest { name: node.clone(), request_id: request_id() };
+    let result = change.send(request, Rpc::revoke_node).await;
     // This error means that the host is revoked, so the advice applies as well.
     if context.format == Format::Table
         && result.as_ref().is_err_and(|failure| failure.code == ErrorCode::REVOCATION_NOT_IN_FORCE)
     {
-        eprintln!("{text}");
+        eprintln!("Revoked {node}\nIf the host ran a metad, that {ADVICE}");
     }
-    result?;
-    Ok(change.done("node.revoke/1", text))
+    let Some(host) = result? else { return Ok(change.preview()) };
+    let advice = text_if(host.metad.is_some(), format!("\nIts metad {ADVICE}"));
+    Ok(Output::message("node.revoke/1", format!("Revoked {}{advice}", host.name)))
 }
 
 async fn rename(context: &Context, node: String, to: String) -> Result<Output> {

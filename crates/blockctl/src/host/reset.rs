@@ -89,11 +89,12 @@ async fn leave(metad: &Daemon) -> Result<()> {
         return Ok(());
     };
     let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;
-    let Ok(listed) = control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await else { return Ok(()) };
-    if !listed.metads.iter().any(|other| other.voter && other.id != id) {
+    if control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await.is_err() {
         return Ok(());
     }
     match control.call(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await {
+        // The user is giving the cluster up.
+        Err(error) if error.is(ErrorCode::LAST_METAD) => Ok(()),
         // A leader that removes itself repeats the request with its revoked certificate.
         Err(error) if error.is(ErrorCode::CERTIFICATE_REVOKED) => Ok(()),
         result => Ok(result.map(drop)?),

@@ -20,10 +20,11 @@ use std::collections::BTreeSet;
 const FILE: &str = "metadata-schema.txt";
 const PACKAGES: [&str; 3] = ["blockd.stored", "blockd.rows", "blockd.values"];
 /// The API's messages that are rows or cached results, although no field of a stored message has their type.
-const STORED_API_MESSAGES: [&str; 5] = [
+const STORED_API_MESSAGES: [&str; 6] = [
     "blockd.v1.Committed",
     "blockd.v1.ConditionResponse",
     "blockd.v1.Event",
+    "blockd.v1.RemovedHost",
     "blockd.v1.VolumeCreated",
     "blockd.v1.VolumeRecovered",
 ];

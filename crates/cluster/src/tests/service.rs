@@ -3,10 +3,10 @@
 use crate::stored::Balance;
 use crate::stored::setting_set::Setting;
 use crate::testing::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, drive};
+use crate::testing::message_of;
 use crate::testing::requests::{
     create_request, drain_node_request, remove_node_request, resize_request, setting_request,
 };
-use crate::testing::{done, message_of};
 use crate::{AdminRefusal, Inputs, Request, Service, ServiceEffect, ServiceEvent, Token};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, WatchUpdate};
@@ -395,7 +395,7 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
     fleet.kill(n);
     fleet.run(Span::secs(4));
     let removed = fleet.admin(remove_node_request(&format!("node-{n}")));
-    assert_eq!(removed, done());
+    assert_eq!(message_of(rpc::RemoveNode, removed).node, Some(n));
 }
 
 #[test]

@@ -145,6 +145,7 @@ impl LocalRpc {
             name,
             address: self.0.own.address.clone(),
             key: PublicKeyId(api::pki::key_id(&key.public_key())),
+            departure: None,
         };
         access::found(&mut state, id, metad, stored(&Authority::create(cluster.id).map_err(internal)?));
         let credential = issue_own(

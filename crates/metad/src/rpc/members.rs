@@ -18,8 +18,9 @@ use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{self, HealthCheck, MetadInfo, MetadMember, MetadRequest, MetadRole};
-use cluster::stored::{EventLog, MetadMove, MetadRemove};
-use errors::ErrorCode;
+use cluster::features::access::find_host;
+use cluster::stored::{EventLog, HostRemove, MetadMove, MetadRemove};
+use errors::{ErrorCode, Failure};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::{Build, SUPPORTED};
@@ -68,6 +69,7 @@ pub(super) fn register(routes: &mut Routes) {
     routes.unary(rpc::AddMetad, add_metad);
     routes.unary(rpc::SetMetadAddresses, set_metad_addresses);
     routes.unary(rpc::RemoveMetad, remove_metad);
+    routes.unary(rpc::RemoveNode, remove_node);
 }
 
 async fn describe_metad(metad: ClusterRpc, request: MetadRequest) -> Result<MetadInfo, Status> {
@@ -94,6 +96,25 @@ async fn set_metad_addresses(
 async fn remove_metad(metad: ClusterRpc, request: v1::RemoveMetadRequest) -> Result<v1::Done, Status> {
     metad.members.retire(request.id, request.demote).await?;
     Ok(v1::Done {})
+}
+
+async fn remove_node(metad: ClusterRpc, request: v1::RemoveNodeRequest) -> Result<v1::RemovedHost, Status> {
+    let host = request.node.clone();
+    metad.members.retire_host(host, metad.members.call(rpc::RemoveNode, request)).await
+}
+
+/// Adds to the refusal of a membership change that the departure has been recorded nonetheless.
+fn postponed(status: Status) -> Status {
+    match api::error::detail(&status).map(Failure::from) {
+        Some(failure)
+            if [ErrorCode::WOULD_LOSE_QUORUM, ErrorCode::MEMBERSHIP_BUSY].contains(&failure.code) =>
+        {
+            api::error::refusal(
+                failure.cause("the removal has begun, and the leader completes it as soon as it can"),
+            )
+        }
+        _ => status,
+    }
 }
 
 fn not_a_member(id: MetadId) -> Status {
@@ -318,6 +339,11 @@ impl Members {
         let _changing = self.changing.lock().await;
         let roster = self.issuer.roster().await?;
         let metad = roster.access.metads().get(&id).ok_or_else(|| not_enrolled(id))?;
+        if metad.departure.is_some() {
+            let text = format!("cannot make metad {id} a voter");
+            let fix = "run blockctl node reset on its host, and join again";
+            return Err(refuse(ErrorCode::MEMBERSHIP_BUSY, [&text, "it is being removed", fix]));
+        }
         let was_voter = self.leadership.metrics().membership_config.voter_ids().any(|voter| voter == id);
         self.add(id, if address.is_empty() { &metad.address } else { address }).await?;
         if !was_voter {
@@ -327,24 +353,80 @@ impl Members {
     }
 
     /// Removes a metad from the Raft group if it is a member. Unless it is only to be demoted to a standby, also
-    /// revokes its certificate. That comes last, because a member must be able to commit its own removal.
+    /// revokes its certificate.
     pub async fn retire(&self, id: MetadId, demote: bool) -> Result<(), Status> {
         let _changing = self.changing.lock().await;
-        if !self.issuer.roster().await?.access.metads().contains_key(&id) {
-            return Err(not_enrolled(id));
-        }
-        if self.leadership.metrics().membership_config.membership().get_node(&id).is_some() {
-            self.remove(id).await?;
-            if id == self.id {
-                // The caller repeats the request on the next leader.
-                return Err(api::error::not_leader(None));
-            }
-        }
+        let roster = self.issuer.roster().await?;
+        let metad = roster.access.metads().get(&id).ok_or_else(|| not_enrolled(id))?;
         if demote {
-            self.log(AccessEvent::MetadDemoted { id }).await
-        } else {
-            self.issuer.apply(&[], MetadRemove { id }).await.map(drop)
+            self.leave_group(id).await?;
+            return self.log(AccessEvent::MetadDemoted { id }).await;
         }
+        // A member needs two steps, and must not remain as a standby if the caller or the leader fails in between.
+        if self.is_member(id) && metad.departure.is_none() {
+            self.check_removable(id)?;
+            self.issuer
+                .apply(&[], HostRemove { name: metad.name.clone(), node: None, metad: Some(id) })
+                .await?;
+        }
+        self.complete_departure(id).await
+    }
+
+    /// Runs `decision`, which removes or revokes the node of `host`, and then removes the host's metad. Does neither if
+    /// the quorum needs that metad.
+    pub async fn retire_host(
+        &self,
+        host: String,
+        decision: impl Future<Output = Result<v1::RemovedHost, Status>>,
+    ) -> Result<v1::RemovedHost, Status> {
+        self.leadership.confirm().await?;
+        // An unknown host is left to the decision, which may be the retry of one that has succeeded.
+        let metad =
+            self.driver.read(move |state| find_host(state, &host).ok().and_then(|host| host.metad)).await?;
+        let Some(id) = metad else { return decision.await };
+        let _changing = self.changing.lock().await;
+        if !self.leaving().contains(&id) {
+            self.check_removable(id)?;
+        }
+        let removed = decision.await?;
+        // After a late retry, the name may belong to a metad that has joined since.
+        if self.leaving().contains(&id) {
+            self.complete_departure(id).await?;
+        }
+        Ok(removed)
+    }
+
+    /// Returns the metads whose removal has begun.
+    pub fn leaving(&self) -> Vec<MetadId> {
+        let roster = self.driver.roster();
+        roster
+            .access
+            .metads()
+            .iter()
+            .filter(|(_, metad)| metad.departure.is_some())
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Removes a metad for good. The caller holds `changing`.
+    async fn complete_departure(&self, id: MetadId) -> Result<(), Status> {
+        self.leave_group(id).await.map_err(postponed)?;
+        // The certificate is revoked last, because a member must be able to commit its own removal.
+        self.issuer.apply(&[], MetadRemove { id }).await.map(drop)
+    }
+
+    /// Removes a metad from the Raft group if it is a member. The caller holds `changing`.
+    async fn leave_group(&self, id: MetadId) -> Result<(), Status> {
+        if !self.is_member(id) {
+            return Ok(());
+        }
+        self.remove(id).await?;
+        // A leader that has removed itself sends the caller to its successor, which continues.
+        if id == self.id { Err(api::error::not_leader(None)) } else { Ok(()) }
+    }
+
+    fn is_member(&self, id: MetadId) -> bool {
+        self.leadership.metrics().membership_config.membership().get_node(&id).is_some()
     }
 
     /// Logs a change of the Raft group, which is not part of the replicated state.
@@ -457,29 +539,39 @@ impl Members {
             return Err(not_a_member(id));
         }
         if membership.voter_ids().any(|v| v == id) {
-            if membership.voter_ids().count() == 1 {
-                let text = format!("cannot remove metad {id}: it is the last voter");
-                return Err(refuse(
-                    ErrorCode::LAST_METAD,
-                    [
-                        &text,
-                        "a cluster needs at least one metad",
-                        "add another host first; to give the cluster up, run blockctl node reset --abandon",
-                    ],
-                ));
-            }
-            let voters: BTreeSet<MetadId> = membership.voter_ids().collect();
-            if let Some(missing) = quorum::missing_without(id, &voters, &self.peers(&metrics)) {
-                let ids: Vec<String> = missing.iter().map(ToString::to_string).collect();
-                let text = format!("cannot remove metad {id}: the remaining metads would have no quorum");
-                let cause = format!("no response from metad {}", ids.join(" and "));
-                let fix = "start the unresponsive metad, or remove it first if it is permanently lost";
-                return Err(refuse(ErrorCode::WOULD_LOSE_QUORUM, [&text, &cause, fix]));
-            }
+            self.check_removable(id)?;
             self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
         } else {
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
         }
+    }
+
+    /// Fails if the metad is a voter, and the other voters would lack a responsive majority without it.
+    fn check_removable(&self, id: MetadId) -> Result<(), Status> {
+        let metrics = self.leadership.metrics();
+        let voters: BTreeSet<MetadId> = metrics.membership_config.voter_ids().collect();
+        if !voters.contains(&id) {
+            return Ok(());
+        }
+        if voters.len() == 1 {
+            let text = format!("cannot remove metad {id}: it is the last voter");
+            return Err(refuse(
+                ErrorCode::LAST_METAD,
+                [
+                    &text,
+                    "a cluster needs at least one metad",
+                    "add another host first; to give the cluster up, run blockctl node reset --abandon",
+                ],
+            ));
+        }
+        if let Some(missing) = quorum::missing_without(id, &voters, &self.peers(&metrics)) {
+            let ids: Vec<String> = missing.iter().map(ToString::to_string).collect();
+            let text = format!("cannot remove metad {id}: the remaining metads would have no quorum");
+            let cause = format!("no response from metad {}", ids.join(" and "));
+            let fix = "start the unresponsive metad, or remove it first if it is permanently lost";
+            return Err(refuse(ErrorCode::WOULD_LOSE_QUORUM, [&text, &cause, fix]));
+        }
+        Ok(())
     }
 
     async fn change(&self, change: ChangeMembers<MetadId, BasicNode>) -> Result<(), Status> {

@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 mod access;
 mod addresses;
+mod departures;
 mod handover;
 mod restored;
 mod roles;

@@ -44,7 +44,7 @@ pub async fn metads(context: &Context) -> Result<Output> {
         "ID" => metad.id,
         "HOST" => metad.name,
         "ADDRESS" => metad.address,
-        "ROLE" => if metad.voter { "voter" } else { "standby" },
+        "ROLE" => if metad.leaving { "leaving" } else if metad.voter { "voter" } else { "standby" },
     });
     Ok(Output::new("cluster.metads/1", json::of(&listed), text))
 }

@@ -16,6 +16,15 @@ pub(crate) fn done<R: Default>(_: &View, _: &Call, _: &AdminResponse) -> Result<
     Ok(Some(R::default()))
 }
 
+/// Responds with the command's result as it is.
+pub(crate) fn result<R: prost::Name + Default>(
+    _: &View,
+    _: &Call,
+    output: &AdminResponse,
+) -> Result<Option<R>> {
+    output.get().map(Some)
+}
+
 pub(crate) fn created(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::VolumeCreated>> {
     output.get().map(Some)
 }

@@ -1,5 +1,6 @@
 //! The commands for join tokens, the daemons' certificates and the authorities.
 
+use super::departure::find_host;
 use super::rows::Digest;
 use super::{Leader, REVOKED_KEY, Tables, conclude, with_flag};
 use crate::core::calls::call::invalid;
@@ -12,14 +13,14 @@ use crate::stored::applicant::Daemon;
 use crate::stored::authority_rotate::RotationStep;
 use crate::stored::enrollment::Enrolled;
 use crate::stored::{
-    AuthorityRotate, Enroll, EnrolledMetad, Enrollment, JoinToken, JoinTokenCreate, JoinTokensCancel,
-    MetadApplicant, MetadMove, MetadRemove, NodeAdd, NodeAdded, NodeApplicant, NodeRegister, NodeRejoin,
-    NodeRevoke, StoredAuthority,
+    AuthorityRotate, Departure, Enroll, EnrolledMetad, Enrollment, HostRemove, JoinToken, JoinTokenCreate,
+    JoinTokensCancel, MetadApplicant, MetadMove, MetadRemove, NodeAdd, NodeAdded, NodeApplicant,
+    NodeRegister, NodeRejoin, NodeRevoke, StoredAuthority,
 };
 use proto::{NodeId, ProcessNumber, PublicKeyId};
 use schema::access::{AccessEvent, AccessRefusal};
 use schema::event::EventKind;
-use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::refusal::AdminRefusal;
 use schema::table::Key;
 
 /// The number of join tokens that are kept. Beyond it, the one that expires first is dropped.
@@ -30,6 +31,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.command::<JoinTokensCancel>();
     registry.command::<Enroll>();
     registry.command::<MetadMove>();
+    registry.command::<HostRemove>();
     registry.command::<MetadRemove>();
     registry.command::<NodeRevoke>();
     registry.command::<AuthorityRotate>();
@@ -78,7 +80,7 @@ impl Tables {
                 return Err(AccessRefusal::MetadExists { id: *other, name, address }.into());
             }
         }
-        self.add_metad(id, EnrolledMetad { name, address, key });
+        self.add_metad(id, EnrolledMetad { name, address, key, departure: None });
         Ok(id)
     }
 
@@ -246,6 +248,9 @@ impl Apply for MetadRemove {
         let id = self.id;
         let metad = state.features.access.metads.remove(&id).ok_or(AccessRefusal::NoMetad { id })?;
         state.features.access.trust.removed_metads.insert(metad.key);
+        if metad.departure.is_some_and(|departure| departure.is_revocation) {
+            state.features.access.cancel_join_tokens();
+        }
         conclude(state, at, AccessEvent::MetadRemoved { id, name: metad.name })
     }
 
@@ -262,13 +267,15 @@ impl Apply for NodeRevoke {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let name = self.name.clone();
-        let Some(node) = state.node_named(&name).and_then(|id| state.nodes.get_mut(&id)) else {
-            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name });
-        };
-        node.identity = REVOKED_KEY;
+        let host = find_host(state, &self.name)?;
         state.features.access.cancel_join_tokens();
-        conclude(state, at, AccessEvent::NodeRevoked { name })
+        if let Some(node) = host.node {
+            state.nodes.get_mut(&node).expect("the node was just found").identity = REVOKED_KEY;
+            conclude(state, at, AccessEvent::NodeRevoked { name: host.name.clone() })?;
+        } else {
+            conclude(state, at, AccessEvent::TokensCancelled)?;
+        }
+        Ok(host.depart(state, Departure { is_revocation: true }))
     }
 
     fn audit_text(&self) -> (String, String) {

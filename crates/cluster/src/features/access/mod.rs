@@ -12,6 +12,7 @@
 //! - No audit text contains a secret or its digest, because the audit log is copied to other systems.
 
 mod daemons;
+mod departure;
 mod grants;
 mod login;
 mod rows;
@@ -20,6 +21,7 @@ mod tests;
 mod users;
 
 pub use daemons::{found, may_rejoin};
+pub use departure::{Host, find_host};
 pub use grants::{access_list, grants_for};
 pub(crate) use grants::{forget_grants, grant_to_creator, move_grants};
 pub use login::INVITATION_TTL_MS;

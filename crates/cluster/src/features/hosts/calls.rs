@@ -12,10 +12,11 @@ use crate::core::calls::finish;
 use crate::core::calls::lookup::find_node;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::membership::nodes::no_node;
+use crate::features::access::{Host, find_host};
 use crate::registry::{Context, Registry, View};
 use crate::stored::{
-    Balance, DriveAdd, DriveRemove, DriveRetire, NodeAdd, NodeAdded, NodeDrain, NodeMaintenance, NodeReadmit,
-    NodeRemove, NodeRename,
+    Balance, DriveAdd, DriveRemove, DriveRetire, HostRemove, NodeAdd, NodeAdded, NodeDrain, NodeMaintenance,
+    NodeReadmit, NodeRename,
 };
 use proto::{DriveId, NodeId, PublicKeyId};
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -27,7 +28,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.read(rpc::CheckStop, check_stop);
     registry.change(rpc::AddNode, add_node, added_node);
     registry.change(rpc::DrainNode, drain_node, finish::drain);
-    registry.change(rpc::RemoveNode, remove_node, finish::done);
+    registry.change(rpc::RemoveNode, remove_node, finish::result);
     registry.change(rpc::RenameNode, rename_node, finish::done);
     registry.change(rpc::ReadmitNode, readmit_node, finish::done);
     registry.change(rpc::SetMaintenance, set_maintenance, maintained_node);
@@ -88,17 +89,18 @@ fn drain_node(
     Ok(Reply::propose(NodeDrain { node, drain: request.drain }))
 }
 
+/// metad's route has checked that the quorum does not need the host's metad, and completes its departure.
 fn remove_node(
     _: &mut Leader,
     cx: &mut Context,
     call: &Call,
     request: v1::RemoveNodeRequest,
-) -> Result<Reply<v1::Done>> {
-    let node = find_node(cx.state, &request.node)?;
-    if let Some(until) = cx.core.wait_for_node(cx.state, call, node) {
+) -> Result<Reply<v1::RemovedHost>> {
+    let Host { name, node, metad } = find_host(cx.state, &request.node)?;
+    if let Some(until) = node.and_then(|node| cx.core.wait_for_node(cx.state, call, node)) {
         return Ok(Reply::Wait(until));
     }
-    Ok(Reply::propose(NodeRemove { node }))
+    Ok(Reply::propose(HostRemove { name, node, metad }))
 }
 
 fn rename_node(

@@ -1,6 +1,7 @@
 //! The calls for join tokens and certificates. `access.proto` documents them.
 
 use super::revocation::Revoked;
+use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
 use api::v1::{self, Done};
@@ -50,10 +51,18 @@ async fn delete_user(metad: ClusterRpc, request: v1::DeleteUserRequest) -> Resul
     Revoked::Credential.confirm(&metad.members).await
 }
 
-async fn revoke_node(metad: ClusterRpc, request: v1::RevokeNodeRequest) -> Result<Done, Status> {
-    let v1::RevokeNodeRequest { name, request_id } = request;
-    metad.members.issuer.apply(&request_id, NodeRevoke { name: name.clone() }).await?;
-    Revoked::Node(&name).confirm(&metad.members).await
+async fn revoke_node(metad: ClusterRpc, request: v1::RevokeNodeRequest) -> Result<v1::RemovedHost, Status> {
+    let members = &metad.members;
+    let revocation = async {
+        let output =
+            members.issuer.apply(&request.request_id, NodeRevoke { name: request.name.clone() }).await?;
+        output.get::<v1::RemovedHost>().map_err(|refusal| refused(&refusal))
+    };
+    let host = members.retire_host(request.name.clone(), revocation).await?;
+    if host.node.is_some() {
+        Revoked::Node(&host.name).confirm(members).await?;
+    }
+    Ok(host)
 }
 
 async fn rotate_authority(

@@ -91,7 +91,13 @@ impl Issuer {
         let voters = self.voters();
         let metads = roster.access.metads().iter().map(|(&id, metad)| {
             let voter = voters.iter().any(|voter| voter.id == id);
-            v1::EnrolledMetad { id, name: metad.name.clone(), address: metad.address.clone(), voter }
+            v1::EnrolledMetad {
+                id,
+                name: metad.name.clone(),
+                address: metad.address.clone(),
+                voter,
+                leaving: metad.departure.is_some(),
+            }
         });
         metads.collect()
     }

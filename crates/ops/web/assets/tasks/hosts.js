@@ -235,7 +235,7 @@ export const removeDrive = task(async (id) => {
 });
 
 /**
- * Removes a host's node and its metad. A witness has no node, and neither has a host whose removal was interrupted.
+ * Removes a host's node and its metad. A witness has no node.
  * @type {Task<[name: string]>}
  */
 export const removeHost = task(async (name) => {
@@ -244,11 +244,7 @@ export const removeHost = task(async (name) => {
   const metad = metads.find((one) => one.name === name);
   if (node?.replicas > 0) return drainFirst('node', name, node.replicas);
   if (node?.up) throw { message: `node ${name} is still running`, remedy: 'switch its host off, and then remove it' };
-  if (node) await dryRun('DELETE', '/nodes/{node}', { node: name });
-  const steps = [
-    node && (() => request('DELETE', '/nodes/{node}', { node: name })),
-    metad && (() => request('DELETE', '/metads/{id}', { id: metad.id })),
-  ].filter(Boolean);
+  await dryRun('DELETE', '/nodes/{node}', { node: name });
   return {
     title: `Remove ${name}`,
     fields: effects(
@@ -261,8 +257,7 @@ export const removeHost = task(async (name) => {
     confirm: name,
     submit: 'Remove',
     async run() {
-      // A second attempt continues with the part that has failed.
-      for (; steps.length > 0; steps.shift()) await steps[0]();
+      await request('DELETE', '/nodes/{node}', { node: name });
       location.hash = '#/nodes';
       return `Removed ${name}`;
     },

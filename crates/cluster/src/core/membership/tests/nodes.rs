@@ -286,7 +286,8 @@ fn a_retired_drive_is_removed_when_empty() {
 #[test]
 fn a_renamed_node_takes_its_metad_along_and_frees_its_old_name() {
     let mut world = World::with_nodes(2);
-    let metad = EnrolledMetad { name: "node-1".into(), address: "a:1".into(), key: PublicKeyId(9) };
+    let metad =
+        EnrolledMetad { name: "node-1".into(), address: "a:1".into(), key: PublicKeyId(9), departure: None };
     access::found(&mut world.state, 1, metad, StoredAuthority { key: vec![1], certificate: vec![2] });
     world.install(world.state.clone());
     let rename =

@@ -4,8 +4,9 @@ use crate::features::access;
 use crate::stored::applicant::Daemon;
 use crate::stored::enrollment::Enrolled;
 use crate::stored::{
-    Applicant, Balance, Enroll, Enrollment, JoinTokenCreate, JoinTokensCancel, NodeApplicant, NodeDrain,
-    NodeRemove, NodeRevoke, Requester, Tick, User, UserCreate, UserDelete,
+    Applicant, Balance, Enroll, EnrolledMetad, Enrollment, HostRemove, JoinTokenCreate, JoinTokensCancel,
+    MetadRemove, NodeApplicant, NodeDrain, NodeRemove, NodeRevoke, Requester, StoredAuthority, Tick, User,
+    UserCreate, UserDelete,
 };
 use crate::testing::World;
 use crate::{AdminRefusal, AdminResponse, Command, Op};
@@ -74,6 +75,35 @@ fn unused_tokens_are_cancelled_when_someone_loses_the_right_to_create_them() {
             cancels.then_some(AdminRefusal::BadToken),
             "{op:?}"
         );
+    }
+}
+
+/// Returns a cluster with one running node, and with metad 1 on the host `name`.
+fn with_metad_on(name: &str) -> World {
+    let mut world = World::with_nodes(1);
+    let metad = EnrolledMetad { name: name.into(), ..Default::default() };
+    access::found(&mut world.state, 1, metad, StoredAuthority::default());
+    world.install(world.state.clone());
+    world
+}
+
+#[test]
+fn a_metad_stays_if_its_node_cannot_be_removed() {
+    let mut world = with_metad_on("node-1");
+    let remove = HostRemove { name: "node-1".into(), node: Some(NodeId(1)), metad: Some(1) };
+    assert_eq!(world.admin(remove), Err(AdminRefusal::NodeUp { name: "node-1".into() }));
+    assert_eq!(world.state.access().metads()[&1].departure, None);
+}
+
+#[test]
+fn a_revoked_host_loses_the_tokens_that_it_creates_while_its_metad_leaves() {
+    for (host, word) in [("node-1", "n1"), ("witness", "witness")] {
+        let mut world = with_metad_on(host);
+        world.admin(NodeRevoke { name: word.into() }).unwrap();
+        world.admin(HostRemove { name: host.into(), node: None, metad: Some(1) }).unwrap();
+        create_token(&mut world, 1);
+        world.admin(MetadRemove { id: 1 }).unwrap();
+        assert_eq!(world.admin(enroll(1, 7, None)), Err(AdminRefusal::BadToken));
     }
 }
 
