@@ -4894,6 +4894,10 @@ pub struct RotateCaRequest {
     /// The step to take.
     #[prost(enumeration = "RotationStep", tag = "1")]
     pub step: i32,
+    /// If true, the step is taken even though daemons have not followed the previous one. That locks them out, so each
+    /// needs a new join token.
+    #[prost(bool, tag = "2")]
+    pub skip_down: bool,
 }
 impl ::prost::Name for RotateCaRequest {
     const NAME: &'static str = "RotateCaRequest";

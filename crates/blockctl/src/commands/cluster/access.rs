@@ -125,7 +125,7 @@ impl RotateCa {
     /// Takes a step, and waits until all daemons have followed or the timeout has passed.
     async fn take(&self, change: &Change, step: RotationStep) -> Result<Option<v1::RotateCaResponse>> {
         let deadline = Instant::now() + self.timeout;
-        let mut request = v1::RotateCaRequest { step: step.into() };
+        let mut request = v1::RotateCaRequest { step: step.into(), skip_down: self.force };
         loop {
             match change.send(std::mem::take(&mut request), Rpc::rotate_ca).await? {
                 Some(state) if !state.behind.is_empty() && Instant::now() < deadline => {}

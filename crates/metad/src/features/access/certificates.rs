@@ -69,5 +69,5 @@ async fn rotate_authority(
     metad: ClusterRpc,
     request: v1::RotateCaRequest,
 ) -> Result<v1::RotateCaResponse, Status> {
-    metad.members.issuer.rotate(request.step()).await
+    metad.members.issuer.rotate(request.step(), request.skip_down).await
 }

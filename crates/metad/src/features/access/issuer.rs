@@ -164,8 +164,17 @@ impl Issuer {
         Ok(v1::Users { users: users.collect() })
     }
 
-    pub async fn rotate(&self, step: v1::RotationStep) -> Result<v1::RotateCaResponse, Status> {
-        let cluster = self.roster().await?.cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
+    /// Takes a step of a rotation. Without `skip_down`, refuses one that would lock a daemon out.
+    pub async fn rotate(
+        &self,
+        step: v1::RotationStep,
+        skip_down: bool,
+    ) -> Result<v1::RotateCaResponse, Status> {
+        let roster = self.roster().await?;
+        let cluster = roster.cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
+        if !skip_down {
+            self.check_rotation(&roster, step)?;
+        }
         let rotation_step = match step {
             v1::RotationStep::Unspecified => None,
             v1::RotationStep::Trust => {
@@ -178,6 +187,28 @@ impl Issuer {
             self.apply(&[], AuthorityRotate { rotation_step }).await?;
         }
         let roster = self.driver.roster();
+        let fingerprint = roster.newest()?.certificate.fingerprint().to_string();
+        Ok(v1::RotateCaResponse { behind: self.daemons_behind(&roster)?, fingerprint })
+    }
+
+    /// Fails if `step` continues a rotation whose previous step some daemons have not followed.
+    fn check_rotation(&self, roster: &Roster, step: v1::RotationStep) -> Result<(), Status> {
+        let [old, _] = roster.access.authorities() else { return Ok(()) };
+        let has_switched = roster.access.signing_authority() != Some(old);
+        let next = if has_switched { v1::RotationStep::Retire } else { v1::RotationStep::Sign };
+        let behind = self.daemons_behind(roster)?;
+        // Any other step has no effect, as with a retry.
+        if step != next || behind.is_empty() {
+            return Ok(());
+        }
+        let message = "the rotation is waiting for some daemons";
+        let cause = format!("no confirmation from {}", behind.join(", "));
+        let fix = "start or remove them and try again, or add --skip-down";
+        Err(crate::access::refuse(ErrorCode::ROTATION_WAITING, [message, &cause, fix]))
+    }
+
+    /// Names the daemons that are not known to use the current authorities.
+    fn daemons_behind(&self, roster: &Roster) -> Result<Vec<String>, Status> {
         // A daemon receives its certificate together with the list, which starts with the issuer.
         let expected = roster.trusted(roster.signing()?);
         let metads = roster
@@ -191,8 +222,7 @@ impl Issuer {
         let behind = daemons
             .filter(|(daemon, _)| reports.get(daemon).is_none_or(|report| report.authorities != expected))
             .map(|(_, name)| name);
-        let fingerprint = roster.newest()?.certificate.fingerprint().to_string();
-        Ok(v1::RotateCaResponse { behind: behind.collect(), fingerprint })
+        Ok(behind.collect())
     }
 }
 

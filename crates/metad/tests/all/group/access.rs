@@ -143,6 +143,22 @@ async fn a_token_enrolls_one_daemon_until_it_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rotation_locks_a_silent_node_out_only_on_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let m1 = start(dir.path(), 1).await;
+    m1.init_alone().await;
+    enroll_node(&m1, "silent").await;
+    let mut client = m1.local();
+    let request = |step: v1::RotationStep, skip_down| v1::RotateCaRequest { step: step.into(), skip_down };
+    client.rotate_ca(request(v1::RotationStep::Trust, false)).await.unwrap();
+    assert_eq!(code(client.rotate_ca(request(v1::RotationStep::Sign, false)).await), 2106);
+    client.rotate_ca(request(v1::RotationStep::Sign, true)).await.unwrap();
+    client.rotate_ca(request(v1::RotationStep::Sign, false)).await.expect("a repetition has no effect");
+    assert_eq!(code(client.rotate_ca(request(v1::RotationStep::Retire, false)).await), 2106);
+    m1.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removal_takes_effect_on_established_connections() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
