@@ -7100,6 +7100,7 @@ pub struct RollbackVolumeRequest {
     #[prost(message, optional, tag = "1")]
     pub name: ::core::option::Option<SnapshotName>,
     /// If true, no snapshot of the current state is taken before the rollback.
+    /// Such a rollback also ends the hold of an interrupted import.
     #[prost(bool, tag = "2")]
     pub no_safety_snapshot: bool,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.

@@ -5,7 +5,6 @@ use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::prelude::*;
 use crate::values::{self, SnapshotName};
-use client::backup_rows::Commit;
 
 /// The class, properties and labels of a new volume.
 #[derive(clap::Args, Debug, Default)]
@@ -229,23 +228,16 @@ impl Rollback {
         let action = format!("roll volume {volume} back to {snapshot}{loss}");
         let change = context.risky_change(&action, volume, no_safety_snapshot)?.with_timeout(SEAL_TIMEOUT);
         let name = Some(snapshot.clone());
-        let current = change.control().volume(volume).await?;
-        // The remains of an interrupted import must not become a snapshot.
-        let ends_import = no_safety_snapshot
-            && current.hold.as_ref().is_some_and(|hold| hold.kind() == v1::HoldKind::Importing);
         let request = v1::RollbackVolumeRequest {
             name,
             no_safety_snapshot,
             request_id: request_id(),
-            as_holder: ends_import,
+            as_holder: false,
         };
         let Some(rolled_back) = change.send(request, Rpc::rollback_volume).await? else {
             return Ok(change.preview());
         };
         wait_until_ready(change.control(), volume).await?;
-        if ends_import {
-            Commit::new().release(current.id).send(change.control()).await?;
-        }
         let message = format!("Rolled volume {volume} back to {snapshot}");
         let previous = rolled_back.safety_snapshots;
         let kept =

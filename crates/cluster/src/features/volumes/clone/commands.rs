@@ -16,7 +16,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::placement::plan::Plan;
-use crate::features::{keys, projects};
+use crate::features::{backups, keys, projects};
 use crate::state::MetaState;
 use crate::stored::{
     ForkPoint, ForkPointDrop, Phase, Rollback, Snapshot, SnapshotItem, SnapshotState, SnapshotsStarted,
@@ -25,7 +25,7 @@ use crate::stored::{
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::v1::{JobState, SnapshotPurpose};
+use schema::v1::{HoldKind, JobState, SnapshotPurpose};
 use std::collections::BTreeMap;
 
 type Point = (BranchId, Generation);
@@ -156,11 +156,20 @@ pub(crate) fn check_rollback_plan(
     Ok(geometry)
 }
 
+impl Rollback {
+    /// Returns whether the rollback discards the remains of an interrupted import, which must not become a snapshot. An
+    /// import that is still writing has the volume open, and so prevents any rollback.
+    fn ends_import(&self, state: &MetaState) -> bool {
+        self.safety.is_none()
+            && state.hold(self.volume).is_some_and(|hold| hold.kind() == HoldKind::Importing)
+    }
+}
+
 impl Apply for Rollback {
     type Output = Decision;
 
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::Never(self.volume)
+    fn hold(&self, state: &MetaState) -> HoldRule {
+        if self.ends_import(state) { HoldRule::Free } else { HoldRule::Never(self.volume) }
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
@@ -171,6 +180,9 @@ impl Apply for Rollback {
         }
         check_safety(state, self.volume, self.current_branch, self.safety)?;
         apply_rollback(state, at, self.volume, self.current_branch, point, &self.plan)?;
+        if self.ends_import(state) {
+            backups::set_hold(state, at, self.volume, None);
+        }
         let Some(generation) = self.safety else { return Ok(AdminResponse::Done) };
         let views = vec![ViewId { branch: self.current_branch, generation }];
         Ok(AdminResponse::of(&SnapshotsStarted { views }))

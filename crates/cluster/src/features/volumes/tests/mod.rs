@@ -5,6 +5,7 @@ mod consolidate;
 mod copies;
 mod flatten;
 mod giving_way;
+mod imports;
 mod shrink;
 mod space;
 mod trash;
