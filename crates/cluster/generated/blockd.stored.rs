@@ -5280,6 +5280,27 @@ impl ::prost::Name for PolicyAttach {
         "/blockd.stored.PolicyAttach".into()
     }
 }
+/// Attaches a policy to a volume in place of others, or else changes nothing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PolicyReplace {
+    #[prost(message, required, tag = "1")]
+    pub policy: ::proto::ScheduleId,
+    #[prost(message, required, tag = "2")]
+    pub volume: ::proto::VolumeId,
+    /// The policies to detach, if the volume has them.
+    #[prost(message, repeated, tag = "3")]
+    pub replaced: ::prost::alloc::vec::Vec<::proto::ScheduleId>,
+}
+impl ::prost::Name for PolicyReplace {
+    const NAME: &'static str = "PolicyReplace";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.PolicyReplace".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.PolicyReplace".into()
+    }
+}
 /// Detaches a policy from a volume. Its snapshots remain.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct PolicyDetach {

@@ -6132,6 +6132,9 @@ pub struct AttachPolicyRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Other policies to detach in the same step. They stay if this policy cannot be attached in their place.
+    #[prost(string, repeated, tag = "5")]
+    pub replaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for AttachPolicyRequest {
     const NAME: &'static str = "AttachPolicyRequest";

@@ -116,8 +116,13 @@ impl Attachment {
         let change = context.change(&format!("{verb} {object}"))?;
 
         for (index, volume) in volumes.iter().cloned().enumerate() {
-            let request =
-                v1::AttachPolicyRequest { name: policy.clone(), volume, detach, request_id: request_id() };
+            let request = v1::AttachPolicyRequest {
+                name: policy.clone(),
+                volume,
+                detach,
+                replaces: Vec::new(),
+                request_id: request_id(),
+            };
             let result = change.send(request, Rpc::attach_policy).await;
             result.map_err(|error| change.failed_after(&volumes[..index], error))?;
         }

@@ -61,8 +61,7 @@ async fn export_config(metad: ClusterRpc, _: v1::ExportConfigRequest) -> Result<
 
 /// Runs `operation` on its own thread at normal priority, where parsing a large file cannot delay Raft.
 ///
-/// The thread continues if the client disconnects. Otherwise a volume could, for example, lose its old snapshot
-/// policy without getting the new one.
+/// The thread continues if the client disconnects, so that a lost connection does not leave a file half applied.
 async fn operate<T: Send + 'static, F: Future<Output = admin::Result<T>>>(
     metad: &ClusterRpc,
     limit: &'static Semaphore,

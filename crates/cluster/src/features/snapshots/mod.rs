@@ -16,8 +16,8 @@ use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Feature, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
-    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, SnapshotDelete,
-    SnapshotLabel, SnapshotProtect, SnapshotRename, TakeSnapshots,
+    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyReplace, PolicyRun, Quota, QuotaSet,
+    SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRename, TakeSnapshots,
 };
 use policy::commands::{check_snapshot_bound, on_run_sealed};
 use proto::VolumeId;
@@ -45,6 +45,7 @@ impl Feature for Leader {
         registry.command::<PolicyCreate>();
         registry.command::<PolicyDelete>();
         registry.command::<PolicyAttach>();
+        registry.command::<PolicyReplace>();
         registry.command::<PolicyDetach>();
         registry.command::<PolicyRun>();
         registry.command::<QuotaSet>();

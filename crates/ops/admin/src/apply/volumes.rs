@@ -70,11 +70,27 @@ fn attachment(volume: &Text, policy: &str, detach: bool) -> Step {
         name: policy.into(),
         volume: volume.to_string(),
         detach,
-        request_id: Vec::new(),
+        ..Default::default()
     };
     Step {
         consent,
         ..Step::new(Kind::Volume, volume, vec![format!("{verb} policy {policy}")], Request::Attach(request))
+    }
+}
+
+/// Attaches `policy` in place of the policies `old`.
+fn replacement(volume: &Text, policy: &str, old: Vec<String>) -> Step {
+    let mut details = Vec::from_iter(old.iter().map(|old| format!("detach policy {old}")));
+    details.push(format!("attach policy {policy}"));
+    let request = v1::AttachPolicyRequest {
+        name: policy.into(),
+        volume: volume.to_string(),
+        replaces: old,
+        ..Default::default()
+    };
+    Step {
+        consent: Consent::Confirmation,
+        ..Step::new(Kind::Volume, volume, details, Request::Attach(request))
     }
 }
 
@@ -126,11 +142,18 @@ impl Difference<'_> {
         }
         let mut steps = Vec::from_iter(steps.into_iter().flatten().chain(self.growth()?));
         if let Some(new) = &self.new.policies {
-            // Detaching comes first, because the policies count against the limit on snapshots.
             let old = &self.old.info.policies;
-            let detached = old.iter().filter(|policy| !new.contains(policy.as_str()));
-            steps.extend(detached.map(|policy| attachment(self.name, policy, true)));
-            let attached = new.iter().filter(|policy| !old.contains(&policy.to_string()));
+            let detached =
+                Vec::from_iter(old.iter().filter(|policy| !new.contains(policy.as_str())).cloned());
+            let mut attached = new.iter().filter(|policy| !old.contains(&policy.to_string()));
+            // The old policies must make room within the quota, but a refusal must not leave the volume without any.
+            if !detached.is_empty()
+                && let Some(first) = attached.next()
+            {
+                steps.push(replacement(self.name, first, detached));
+            } else {
+                steps.extend(detached.iter().map(|policy| attachment(self.name, policy, true)));
+            }
             steps.extend(attached.map(|policy| attachment(self.name, policy, false)));
         }
         Ok(steps)

@@ -2,12 +2,12 @@
 
 use super::commands::{RETAINED_MAX, SCHEDULES_MAX, check_policy, find_policy, policies};
 use super::policy_view;
-use crate::core::calls::call::{Call, Reply, Result, non_empty};
+use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::features::snapshots::Leader;
 use crate::registry::{Context, Registry, View};
-use crate::stored::{PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, Quota, QuotaSet};
+use crate::stored::{PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyReplace, Quota, QuotaSet};
 use schedule::{Retention, Schedule, max_retained};
 use schema::refusal::AdminRefusal;
 use schema::{rpc, v1};
@@ -83,6 +83,14 @@ fn attach(
 ) -> Result<Reply<v1::Done>> {
     let policy = find_policy(cx.state, &request.name)?;
     let volume = find_volume(cx.state, &request.volume)?;
+    if !request.replaces.is_empty() {
+        if request.detach {
+            return Err(invalid("a policy that is being detached cannot replace others"));
+        }
+        let replaced =
+            request.replaces.iter().map(|name| find_policy(cx.state, name)).collect::<Result<_>>()?;
+        return Ok(Reply::propose(PolicyReplace { policy, volume, replaced }));
+    }
     if request.detach {
         Ok(Reply::propose(PolicyDetach { policy, volume }))
     } else {

@@ -20,8 +20,8 @@ use crate::core::sessions::in_use::Part;
 use crate::features::projects;
 use crate::state::MetaState;
 use crate::stored::{
-    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, RunOrigin, Snapshot,
-    SnapshotState, TakeSnapshots,
+    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyReplace, PolicyRun, Quota, QuotaSet,
+    RunOrigin, Snapshot, SnapshotState, TakeSnapshots,
 };
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, ScheduleId, VolumeId};
@@ -149,6 +149,44 @@ impl Apply for PolicyDetach {
         }
         state.log_event(at, EventKind::PolicyDetached { policy, name });
         Ok(AdminResponse::Done)
+    }
+}
+
+impl Apply for PolicyReplace {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::BetweenJobs(self.volume)
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let PolicyReplace { policy: new, volume, ref replaced } = *self;
+        let policy = require_policy(state, new)?.name.clone();
+        let name = state.live_name(volume)?;
+        let old = Vec::from_iter(policies_of(state, volume).filter(|id| *id != new && replaced.contains(id)));
+
+        // An old policy's snapshots stay as manual ones, so only the unused part of its reservation becomes free.
+        let mut needs = quota_demand(state, volume, Some(new));
+        for &id in &old {
+            let managed = charged_snapshots(state, volume).filter(|s| !is_manual(state, s));
+            let taken = managed.filter(|s| s.policy.is_some_and(|origin| origin.schedule == id)).count();
+            needs -= max_snapshots(require_policy(state, id)?).saturating_sub(taken as u64);
+        }
+        if let Some((limit, source)) = state.layers_of(volume).number(projects::Property::MaxSnapshots)
+            && needs > limit
+        {
+            return Err(projects::CatalogRefusal::TooManySnapshots { name, needs, limit, source }.into());
+        }
+        if let Some(Quota { max, manual_only: false }) = quota(state, volume)
+            && needs > u64::from(max)
+        {
+            return Err(AdminRefusal::PolicyConflict { policy, name, needs, max });
+        }
+
+        for policy in old {
+            PolicyDetach { policy, volume }.apply(state, at)?;
+        }
+        apply_policy_attach(state, at, new, volume)
     }
 }
 

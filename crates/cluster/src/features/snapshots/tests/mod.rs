@@ -5,4 +5,5 @@ mod commands;
 mod freeze;
 mod policies;
 mod purposes;
+mod replacement;
 mod timing;
