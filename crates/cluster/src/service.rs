@@ -217,6 +217,8 @@ impl Service {
         self.deliver(state);
         self.close_answered_calls();
         self.core.redact_refusals();
+        self.core.end_nested_calls();
+        self.deliver(state);
         self.core.drop_held_updates(state);
     }
 
@@ -294,6 +296,9 @@ impl Service {
         self.core.maintain_seals(state);
         self.resume_calls(state);
         self.maintain_features(state, Phase::Requests);
+        while let Some(nested) = self.core.nested.queue.pop_front() {
+            self.open_call(state, nested.token, nested.request, nested.dry_run, nested.inputs);
+        }
         self.core.maintain_damage(state);
         if !self.core.rollback.holds_timers(self.core.now, state) {
             self.core.maintain_consolidations(state);

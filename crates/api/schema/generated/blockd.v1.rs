@@ -6317,6 +6317,85 @@ impl ::prost::Name for Snapshots {
         "/blockd.v1.Snapshots".into()
     }
 }
+/// Request of the `SnapshotVolumes` call. It needs either `names` or `all_as`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotVolumesRequest {
+    /// The snapshots to create.
+    #[prost(message, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<SnapshotName>,
+    /// Creates a snapshot with this name of every volume that the caller sees and that is not on hold. This is for
+    /// emergencies, so disks that cannot be sealed together are sealed one by one.
+    #[prost(string, tag = "2")]
+    pub all_as: ::prost::alloc::string::String,
+    /// Labels for all new snapshots.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Protects the snapshots from deletion until this time, in Unix milliseconds. Use 0 for no protection.
+    #[prost(uint64, tag = "4")]
+    pub protect_until_ms: u64,
+    /// Request id, 16 random bytes. A retry with the same id takes no snapshot twice.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SnapshotVolumesRequest {
+    const NAME: &'static str = "SnapshotVolumesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SnapshotVolumesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SnapshotVolumesRequest".into()
+    }
+}
+/// The result of the `SnapshotVolumes` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotReport {
+    /// The number of snapshots that were attempted.
+    #[prost(uint64, tag = "1")]
+    pub attempted: u64,
+    /// The new snapshots. Empty in a dry run.
+    #[prost(message, repeated, tag = "2")]
+    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
+    /// The volumes that have not got their snapshots.
+    #[prost(message, repeated, tag = "3")]
+    pub failed: ::prost::alloc::vec::Vec<SnapshotFailure>,
+    /// The groups that could not be sealed together, and whose volumes were then attempted one by one.
+    #[prost(message, repeated, tag = "4")]
+    pub separated: ::prost::alloc::vec::Vec<SnapshotFailure>,
+}
+impl ::prost::Name for SnapshotReport {
+    const NAME: &'static str = "SnapshotReport";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SnapshotReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SnapshotReport".into()
+    }
+}
+/// A failed attempt to seal some volumes at the same instant.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotFailure {
+    /// Names of the volumes.
+    #[prost(string, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The reason.
+    #[prost(message, optional, tag = "2")]
+    pub failure: ::core::option::Option<ErrorDetail>,
+}
+impl ::prost::Name for SnapshotFailure {
+    const NAME: &'static str = "SnapshotFailure";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SnapshotFailure".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SnapshotFailure".into()
+    }
+}
 /// Request of the `CreateSnapshots` call.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateSnapshotsRequest {

@@ -85,6 +85,7 @@ method!(DeletePolicy, DeletePolicyRequest, Done);
 method!(AttachPolicy, AttachPolicyRequest, Done);
 method!(SetQuota, SetQuotaRequest, Done);
 method!(CreateSnapshots, CreateSnapshotsRequest, Snapshots);
+method!(SnapshotVolumes, SnapshotVolumesRequest, SnapshotReport);
 method!(ListSnapshots, ListSnapshotsRequest, Snapshots);
 method!(ShowSnapshot, ShowSnapshotRequest, Snapshot);
 method!(RenameSnapshot, RenameSnapshotRequest, Done);

@@ -782,6 +782,14 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/CreateSnapshots", request.into_request()).await
         }
+        /// Creates snapshots of the volumes of several guests. The disks of one guest, or of any other rewind group, are sealed
+        /// at the same instant. A guest that fails does not stop the others, so check `failed` in the response, even in a dry run.
+        pub async fn snapshot_volumes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SnapshotVolumesRequest>,
+        ) -> std::result::Result<tonic::Response<super::SnapshotReport>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/SnapshotVolumes", request.into_request()).await
+        }
         /// Lists snapshots.
         pub async fn list_snapshots(
             &mut self,

@@ -6,11 +6,12 @@ use crate::prelude::*;
 use crate::runtime::block_on;
 use crate::transfer;
 use crate::values::{self, SnapshotName};
-use std::collections::{BTreeMap, VecDeque};
 
 /// The timeout of a request that seals a generation. Such a request may have to wait for an earlier seal, for
 /// a session to open, and for a leader election.
 pub const SEAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for the snapshots of many guests, some of which may be attempted twice.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -184,78 +185,71 @@ fn time_suffix() -> String {
     format!("{}-{}", digits(&format_date(now)[..10]), digits(&time_of_day(now)))
 }
 
-/// Divides new snapshots into those that share their name and their volume's rewind group. The groups are in the order
-/// of their first members.
-fn by_guest(names: &[SnapshotName], volumes: &[v1::VolumeSummary]) -> Vec<Vec<SnapshotName>> {
-    let grouped = volumes.iter().filter(|volume| !volume.rewind_group.is_empty());
-    let group_of = BTreeMap::from_iter(grouped.map(|volume| (&volume.name, &volume.rewind_group)));
-    let mut first_members = BTreeMap::new();
-    let mut groups = BTreeMap::<usize, Vec<SnapshotName>>::new();
-    for (index, name) in names.iter().enumerate() {
-        let key = (group_of.get(&name.volume).ok_or(index), &name.snapshot);
-        let first = *first_members.entry(key).or_insert(index);
-        groups.entry(first).or_default().push(name.clone());
-    }
-    groups.into_values().collect()
+fn reason(attempt: &v1::SnapshotFailure) -> Failure {
+    attempt.failure.clone().unwrap_or_default().into()
 }
 
 impl Create {
-    fn request(&self, names: &[SnapshotName]) -> v1::CreateSnapshotsRequest {
-        v1::CreateSnapshotsRequest {
-            names: names.to_vec(),
+    async fn send_batch(&self, change: &Change, all_as: String) -> Result<v1::SnapshotReport> {
+        let request = v1::SnapshotVolumesRequest {
+            names: self.names.clone(),
+            all_as,
             labels: self.label.iter().cloned().collect(),
             protect_until_ms: self.protect_until,
             request_id: request_id(),
-            ..Default::default()
-        }
+        };
+        Ok(change.send(request, Rpc::snapshot_volumes).await?.unwrap_or_default())
     }
 
     async fn snapshot_all(self, context: &Context) -> Result<Output> {
         let name = self.name.clone().unwrap_or_else(|| format!("emergency-{}", time_suffix()));
-        let mut volumes = self.selection.volumes(context).await?;
-        volumes.retain(|volume| volume.hold.is_none() && volume.retired_name.is_empty());
-        // A volume that is not healthy may delay the next one by several seconds.
-        volumes.sort_by_key(|volume| volume.unhealthy_chunks > 0);
-        let change = context.change("")?.with_timeout(SEAL_TIMEOUT);
-        let mut created = Vec::new();
-        let mut failed = Vec::new();
+        let change = context.change("")?.with_timeout(BATCH_TIMEOUT);
+        let report = self.send_batch(&change, name.clone()).await?;
         let mut lines = String::new();
-        let names = Vec::from_iter(volumes.iter().map(|volume| SnapshotName::new(&volume.name, &name)));
-        let mut queue = VecDeque::from(by_guest(&names, &volumes));
         let mut separated = Vec::new();
-        while let Some(names) = queue.pop_front() {
-            match change.send(self.request(&names), Rpc::create_snapshots).await {
-                Ok(response) => {
-                    created.extend(
-                        response.unwrap_or_default().snapshots.iter().map(|snapshot| to_json(snapshot, None)),
-                    );
-                }
-                // In an emergency, disks from different instants are better than none.
-                Err(Failure { code, message, .. }) if names.len() > 1 => {
-                    let disks = Vec::from_iter(names.iter().map(|name| name.volume.clone()));
-                    lines += &format!("\n{} NOT AT ONE INSTANT: {message} ({code})", disks.join(", "));
-                    separated.extend(disks);
-                    queue.extend(names.into_iter().map(|name| vec![name]));
-                }
-                Err(Failure { code, message, .. }) => {
-                    let volume = &names[0].volume;
-                    lines += &format!("\n{volume} FAILED: {message} ({code})");
-                    failed.push(json!({"volume": volume, "code": code.to_string(), "message": message}));
-                }
+        for attempt in &report.separated {
+            let Failure { code, message, .. } = reason(attempt);
+            lines += &format!("\n{} NOT AT ONE INSTANT: {message} ({code})", attempt.volumes.join(", "));
+            separated.extend(attempt.volumes.clone());
+        }
+        let mut failed = Vec::new();
+        for attempt in &report.failed {
+            let Failure { code, message, .. } = reason(attempt);
+            for volume in &attempt.volumes {
+                lines += &format!("\n{volume} FAILED: {message} ({code})");
+                failed.push(json!({"volume": volume, "code": code.to_string(), "message": message}));
             }
         }
-        let object = format!(
-            "snapshot {name} of {} of {}",
-            volumes.len() - failed.len(),
-            count(volumes.len(), "volume")
-        );
+        let succeeded = report.attempted - failed.len() as u64;
+        let object = format!("snapshot {name} of {succeeded} of {}", count(report.attempted, "volume"));
         let is_complete = failed.is_empty() && separated.is_empty();
+        let created = Value::from_iter(report.snapshots.iter().map(json::of));
         let json = json!({"snapshots": created, "failed": failed, "not_at_one_instant": separated});
         let output = match context.dry_run {
             true => Output::dry_run(&format!("create {object}{lines}")),
             false => Output::new("snapshot.create/1", json, format!("Created {object}{lines}")),
         };
         Ok(output.fail_unless(is_complete))
+    }
+
+    async fn snapshot_group(&self, change: &Change) -> Result<Vec<v1::Snapshot>> {
+        let request = v1::CreateSnapshotsRequest {
+            names: self.names.clone(),
+            labels: self.label.iter().cloned().collect(),
+            protect_until_ms: self.protect_until,
+            request_id: request_id(),
+            ..Default::default()
+        };
+        Ok(change.send(request, Rpc::create_snapshots).await?.unwrap_or_default().snapshots)
+    }
+
+    /// Fails with the reason of the first guest that has no snapshots.
+    async fn snapshot_guests(&self, change: &Change) -> Result<Vec<v1::Snapshot>> {
+        let report = self.send_batch(change, String::new()).await?;
+        let Some(first) = report.failed.first() else { return Ok(report.snapshots) };
+        let missing = Vec::from_iter(report.failed.iter().flat_map(|attempt| &attempt.volumes));
+        let error = reason(first).cause(format!("failed for {}", list(&missing)));
+        Err(change.failed_after(&Vec::from_iter(report.snapshots.iter().map(SnapshotName::of)), error))
     }
 
     async fn run(mut self, context: &Context) -> Result<Output> {
@@ -266,25 +260,18 @@ impl Create {
             let volumes = self.selection.names(context).await?;
             self.names = volumes.iter().map(|volume| SnapshotName::new(volume, name)).collect();
         }
-        let groups = if self.group || self.names.len() == 1 {
-            vec![self.names.clone()]
-        } else {
-            by_guest(&self.names, &self.selection.volumes(context).await?)
-        };
-        // A failure lists the snapshots before it as created.
-        self.names = groups.concat();
+        let is_one_group = self.group || self.names.len() == 1;
+        let timeout = if is_one_group { SEAL_TIMEOUT } else { BATCH_TIMEOUT };
         let object = describe(&self.names) + &text_if(self.group, " as a group");
-        let change = context.change(&format!("create {object}"))?.with_timeout(SEAL_TIMEOUT);
+        let change = context.change(&format!("create {object}"))?.with_timeout(timeout);
         let start = Instant::now();
-        let mut created = Vec::new();
-        // The snapshots in one request form a group.
-        for names in &groups {
-            let result = change.send(self.request(names), Rpc::create_snapshots).await;
-            let failed = |error| change.failed_after(&self.names[..created.len()], error);
-            let snapshots = result.map_err(failed)?.unwrap_or_default().snapshots;
-            created.extend(snapshots.iter().map(|snapshot| to_json(snapshot, None)));
-        }
+        let snapshots = if is_one_group {
+            self.snapshot_group(&change).await?
+        } else {
+            self.snapshot_guests(&change).await?
+        };
         let elapsed = start.elapsed();
+        let created = Value::from_iter(snapshots.iter().map(json::of));
         let json = json!({"snapshots": created, "seconds": elapsed.as_secs_f64()});
         let text = format!("Created {object} in {}ms", elapsed.as_millis());
         Ok(change.report(Output::new("snapshot.create/1", json, text)))

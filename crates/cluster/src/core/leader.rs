@@ -5,6 +5,7 @@ use crate::core::branches::seal::SealTracker;
 use crate::core::branches::seal::freeze::Freezes;
 use crate::core::calls::dry_run::DryRuns;
 use crate::core::calls::ids::{Caller, Proposal, ProposalKey, Token};
+use crate::core::calls::nested::NestedCalls;
 use crate::core::calls::proposals::Waiter;
 use crate::core::calls::retries::Retries;
 use crate::core::calls::scope::redact_refusal;
@@ -41,6 +42,12 @@ pub(crate) enum Notice {
     Applied {
         key: ProposalKey,
         response: Response,
+    },
+    /// A call from [`Core::begin_nested`] has its result. This notice is the last step of an event, so a feature only
+    /// records it, and acts in its next `maintain`.
+    NestedCallEnded {
+        token: Token,
+        result: Result<AdminResponse, AdminRefusal>,
     },
     /// A session cannot write because these drives are full. The feature `volumes` responds.
     NeedSpace {
@@ -104,6 +111,7 @@ pub(crate) struct Core {
     pub(crate) proposed_with: BTreeMap<proto::VolumeId, proto::VolumeId>,
     pub(crate) dry_runs: DryRuns,
     pub(crate) consolidations: Consolidations,
+    pub(crate) nested: NestedCalls,
     pub(crate) reservations: Reservations,
     pub(crate) clocks: Clocks,
     pub(crate) uptime: Uptime,

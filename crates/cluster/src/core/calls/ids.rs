@@ -4,7 +4,7 @@ use proto::{NodeId, ScheduleId};
 use schema::roles::Principal;
 use std::fmt;
 
-/// Identifies a request that awaits a response. The I/O layer chooses the value.
+/// Identifies a request that awaits a response. The I/O layer chooses a value below 2^63, and nested calls use the rest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u64);
 

@@ -8,6 +8,7 @@ pub(crate) mod dry_run;
 pub(crate) mod finish;
 pub(crate) mod ids;
 pub(crate) mod lookup;
+pub(crate) mod nested;
 pub(crate) mod proposals;
 pub(crate) mod retries;
 pub(crate) mod scope;

@@ -32,6 +32,7 @@ const CHOOSE_PURPOSE: Privilege =
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CreateSnapshots, create, when_sealed).issues_numbers();
+    registry.act(rpc::SnapshotVolumes, create_by_guest);
     registry.read(rpc::ListSnapshots, list);
     registry.read(rpc::ShowSnapshot, show);
     registry.change(rpc::RenameSnapshot, rename, finish::done);
@@ -130,6 +131,19 @@ fn visible(state: &MetaState, call: &Call, mut snapshots: Vec<v1::Snapshot>) -> 
     snapshots.retain(|snapshot| snapshot.name.as_ref().is_some_and(|name| call.sees(state, &name.volume)));
     call.hide_relatives(snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
     v1::Snapshots { snapshots }
+}
+
+fn create_by_guest(
+    leader: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::SnapshotVolumesRequest,
+) -> Result<Reply<v1::SnapshotReport>> {
+    if request.protect_until_ms > 0 {
+        call.require(PROTECT)?;
+    }
+    leader.batches.begin(cx.state, call, request)?;
+    Ok(Reply::Later)
 }
 
 fn list(view: &View, call: &Call, request: v1::ListSnapshotsRequest) -> Result<v1::Snapshots> {

@@ -1,5 +1,6 @@
 //! Named snapshots, their policies and their quotas. `core/branches/seal/` seals their generations.
 
+mod batch;
 mod calls;
 pub(crate) mod commands;
 pub mod policy;
@@ -13,14 +14,14 @@ pub(crate) use policy::commands::{apply_policy_attach, forget_policies, max_snap
 pub use policy::commands::{find_policy, policies, policies_of, quota};
 
 use crate::core::hooks::{Fact, Hooks};
-use crate::registry::{Feature, Registry, View};
+use crate::registry::{Context, Feature, Notice, Phase, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
     PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyReplace, PolicyRun, Quota, QuotaSet,
     SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRename, TakeSnapshots,
 };
 use policy::commands::{check_snapshot_bound, on_run_sealed};
-use proto::VolumeId;
+use proto::{Time, VolumeId};
 use schema::refusal::AdminRefusal;
 use schema::table::Table;
 use schema::v1::{HealthCheck, SnapshotPurpose};
@@ -34,7 +35,9 @@ schema::tables! {
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
-pub(crate) struct Leader;
+pub(crate) struct Leader {
+    batches: batch::Batches,
+}
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
@@ -53,6 +56,20 @@ impl Feature for Leader {
         registry.hooks(&Reactions);
         calls::register(registry);
         policy::calls::register(registry);
+    }
+
+    fn maintain(&mut self, cx: &mut Context, phase: Phase) {
+        if phase == Phase::Requests {
+            self.batches.maintain(cx);
+        }
+    }
+
+    fn next_wake(&self) -> Time {
+        self.batches.next_wake()
+    }
+
+    fn notice(&mut self, cx: &mut Context, notice: &Notice) {
+        self.batches.notice(cx, notice);
     }
 
     fn health(&self, view: &View, checks: &mut Vec<HealthCheck>) {

@@ -128,6 +128,8 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         ResizeVolume CREATORS ResizeVolumeRequest { name: volume }
         ResizeVolume CREATORS ResizeVolumeRequest { name: volume, relative: true }
         CreateSnapshots CREATORS CreateSnapshotsRequest { names: [of("lab/w"), of(volume)], request_id: id }
+        SnapshotVolumes CREATORS SnapshotVolumesRequest { names: [of("lab/w"), of(volume)], request_id: id }
+        SnapshotVolumes OPERATORS SnapshotVolumesRequest { names: [of(volume)], protect_until_ms: 1_u64, request_id: id }
         PublishVolume CREATORS PublishVolumeRequest { name: volume }
         UnpublishVolume CREATORS UnpublishVolumeRequest { name: volume }
         AwaitFreeze CREATORS AwaitFreezeRequest { name: volume }

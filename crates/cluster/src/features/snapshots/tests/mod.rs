@@ -1,5 +1,6 @@
 //! Tests of snapshots.
 
+mod batches;
 mod calls;
 mod commands;
 mod freeze;
