@@ -4295,6 +4295,41 @@ impl ::prost::Name for ForkPoint {
         "/blockd.stored.ForkPoint".into()
     }
 }
+/// Creates several clones, either all of them or none. The result is a `v1.ClonedVolumes`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClonesCreate {
+    #[prost(message, repeated, tag = "1")]
+    pub clones: ::prost::alloc::vec::Vec<NamedClone>,
+}
+impl ::prost::Name for ClonesCreate {
+    const NAME: &'static str = "ClonesCreate";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ClonesCreate".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ClonesCreate".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamedClone {
+    /// The name of the source, as the caller knows it.
+    #[prost(string, required, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    /// Its parent must not be a fork point, because a clone uses that up.
+    #[prost(message, required, tag = "2")]
+    pub create: VolumeCreate,
+}
+impl ::prost::Name for NamedClone {
+    const NAME: &'static str = "NamedClone";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.NamedClone".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.NamedClone".into()
+    }
+}
 /// Removes a hidden snapshot that no clone was created from.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct ForkPointDrop {

@@ -5877,6 +5877,73 @@ impl FreezeState {
         }
     }
 }
+/// Request of the `CloneMinute` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloneMinuteRequest {
+    /// Names of the volumes. Several volumes must have been in one rewind group at that time.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The start of the minute, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub minute_ms: u64,
+    /// If true, the other present members of their rewind groups are included.
+    #[prost(bool, tag = "3")]
+    pub group: bool,
+    /// The name of each clone. `{}` stands for the name of its source, and keeps the clone in that volume's project unless
+    /// the pattern names another.
+    #[prost(string, tag = "4")]
+    pub pattern: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CloneMinuteRequest {
+    const NAME: &'static str = "CloneMinuteRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CloneMinuteRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CloneMinuteRequest".into()
+    }
+}
+/// The result of the `CloneMinute` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClonedVolumes {
+    /// One entry per clone.
+    #[prost(message, repeated, tag = "1")]
+    pub clones: ::prost::alloc::vec::Vec<ClonedVolume>,
+}
+impl ::prost::Name for ClonedVolumes {
+    const NAME: &'static str = "ClonedVolumes";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ClonedVolumes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ClonedVolumes".into()
+    }
+}
+/// A new clone.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClonedVolume {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The name of the volume that was cloned.
+    #[prost(string, tag = "2")]
+    pub source: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ClonedVolume {
+    const NAME: &'static str = "ClonedVolume";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ClonedVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ClonedVolume".into()
+    }
+}
 /// Request of the `RewindVolumes` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RewindVolumesRequest {
@@ -5889,6 +5956,9 @@ pub struct RewindVolumesRequest {
     /// If true, the call only checks that the volumes have states of one instant in this minute. They may be in use.
     #[prost(bool, tag = "3")]
     pub check_only: bool,
+    /// If true, the other present members of their rewind groups are included.
+    #[prost(bool, tag = "5")]
+    pub group: bool,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,

@@ -79,6 +79,7 @@ method!(RetireVolume, RetireVolumeRequest, Done);
 method!(ReleaseSnapshot, ReleaseSnapshotRequest, Done);
 method!(DescribeStorage, DescribeStorageRequest, Storage);
 method!(RewindVolumes, RewindVolumesRequest, RolledBack);
+method!(CloneMinute, CloneMinuteRequest, ClonedVolumes);
 method!(CreatePolicy, CreatePolicyRequest, Done);
 method!(ListPolicies, ListPoliciesRequest, Policies);
 method!(DeletePolicy, DeletePolicyRequest, Done);

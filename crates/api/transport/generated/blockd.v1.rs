@@ -739,6 +739,13 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::RolledBack>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.RewindService/RewindVolumes", request.into_request()).await
         }
+        /// Clones the state that volumes had in a past minute, either all of them or none. They may be in use.
+        pub async fn clone_minute(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloneMinuteRequest>,
+        ) -> std::result::Result<tonic::Response<super::ClonedVolumes>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RewindService/CloneMinute", request.into_request()).await
+        }
         /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
         pub async fn create_policy(
             &mut self,

@@ -20,7 +20,8 @@ use std::collections::BTreeSet;
 const FILE: &str = "metadata-schema.txt";
 const PACKAGES: [&str; 3] = ["blockd.stored", "blockd.rows", "blockd.values"];
 /// The API's messages that are rows or cached results, although no field of a stored message has their type.
-const STORED_API_MESSAGES: [&str; 6] = [
+const STORED_API_MESSAGES: [&str; 7] = [
+    "blockd.v1.ClonedVolumes",
     "blockd.v1.Committed",
     "blockd.v1.ConditionResponse",
     "blockd.v1.Event",

@@ -70,7 +70,10 @@ impl Members {
         let mut result = send(inputs.clone()).await?;
         // Only the leader's service knows whether the class, the project or the source makes a new volume encrypted.
         if result == Some(Err(AdminRefusal::Keys(KeyRefusal::KeyNeeded))) {
-            inputs.new_key = crate::features::keys::new_key(self).await?;
+            inputs.new_key = crate::features::keys::new_keys(self, 1).await?.pop();
+            result = send(inputs).await?;
+        } else if let Some(Err(AdminRefusal::Keys(KeyRefusal::KeysNeeded { count }))) = result {
+            inputs.new_keys = crate::features::keys::new_keys(self, count).await?;
             result = send(inputs).await?;
         }
         match outcome(&self.leadership, result)? {

@@ -13,6 +13,13 @@ errors::refusals! {
             cause: "none was generated",
             fix: "blockctl key status",
         }
+        /// Like `KeyNeeded`, for a request that creates `count` volumes. A client sees this refusal only if their number
+        /// has grown in between.
+        KeysNeeded { count: usize } => KEY_UNAVAILABLE {
+            message: format!("The volumes need {count} data keys"),
+            cause: "fewer were generated",
+            fix: "repeat the request",
+        }
         /// No stored key has this ID.
         NotFound { key: DataKeyId } => NOT_FOUND {
             message: format!("No such key: {key}"),

@@ -112,11 +112,6 @@ impl Rewind {
         } else {
             self.volumes.clone()
         };
-        if self.group {
-            for name in names.clone() {
-                names.extend(context.control()?.volume(&name).await?.rewind.unwrap_or_default().members);
-            }
-        }
         names.sort();
         names.dedup();
         Ok(names)
@@ -125,33 +120,31 @@ impl Rewind {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let names = self.names(context).await?;
         let minute_ms = self.to;
-        let object = describe(&names).0;
+        let object = describe(&names).0 + &text_if(self.group, " and the rest of the group");
         let minute = format!("{} ({})", format_minute(minute_ms), ago(minute_ms));
-        let check_only = self.new_name.is_some();
-        let request = v1::RewindVolumesRequest {
-            names: names.clone(),
-            minute_ms,
-            check_only,
-            request_id: request_id(),
-        };
-        if let Some(pattern) = &self.new_name {
-            if names.len() > 1 && !pattern.contains("{}") {
-                return Err(Failure::usage(
-                    "each clone needs a name of its own",
-                    "use {} in the name, as in --as '{}-before'",
-                ));
-            }
+        let group = self.group;
+        if let Some(pattern) = self.new_name {
             let change = context.change(&format!("clone {object} as of {minute}"))?;
-            if names.len() > 1 {
-                change.control().call(request, Rpc::rewind_volumes).await?;
-            }
-            return clone_all(&change, &names, pattern, minute_ms).await;
+            let request =
+                v1::CloneMinuteRequest { names, minute_ms, group, pattern, request_id: request_id() };
+            return clone_all(&change, request).await;
         }
+        let request = v1::RewindVolumesRequest {
+            names,
+            minute_ms,
+            group,
+            request_id: request_id(),
+            ..Default::default()
+        };
         let change = context.change(&format!("rewind {object} to {minute}"))?.with_timeout(SEAL_TIMEOUT);
         let Some(rewound) = change.send(request, Rpc::rewind_volumes).await? else {
             return Ok(change.preview());
         };
         let previous = rewound.safety_snapshots;
+        // The cluster has chosen the members of the group, and each has a safety snapshot.
+        let saved = previous.iter().filter_map(|name| name.parse::<v1::SnapshotName>().ok());
+        let names = Vec::from_iter(saved.map(|name| name.volume));
+        let object = describe(&names).0;
         let mut left_out = BTreeSet::new();
         for name in &names {
             wait_until_ready(change.control(), name).await?;
@@ -177,41 +170,20 @@ impl Rewind {
     }
 }
 
-/// Replaces `{}` with the name of `source`. Such a clone stays in its source's project, unless the pattern names one.
-fn clone_name(pattern: &str, source: &str) -> String {
-    match source.split_once('/').filter(|_| pattern.contains("{}")) {
-        Some((_, name)) if pattern.contains('/') => pattern.replace("{}", name),
-        Some((project, name)) => format!("{project}/{}", pattern.replace("{}", name)),
-        None => pattern.replace("{}", source),
-    }
-}
-
-async fn clone_all(change: &Change, sources: &[String], pattern: &str, minute_ms: u64) -> Result<Output> {
-    let minute = format_minute(minute_ms);
-    let mut names: Vec<String> = Vec::new();
+async fn clone_all(change: &Change, request: v1::CloneMinuteRequest) -> Result<Output> {
+    let minute_ms = request.minute_ms;
+    let minute = format!("{} ({})", format_minute(minute_ms), ago(minute_ms));
+    let Some(cloned) = change.send(request, Rpc::clone_minute).await? else { return Ok(change.preview()) };
+    let mut names = Vec::new();
     let mut lines = Vec::new();
-    for source in sources {
-        let name = clone_name(pattern, source);
-        let request = v1::CloneVolumeRequest {
-            source: source.clone(),
-            snapshot: minute.clone(),
-            name: name.clone(),
-            request_id: request_id(),
-            ..Default::default()
-        };
-        let created = change.send(request, Rpc::clone_volume).await;
-        if created.map_err(|error| change.failed_after(&names, error))?.is_some() {
-            wait_until_ready(change.control(), &name).await?;
-            let reminder = export_reminder(&change.control().volume(&name).await?);
-            lines.push(format!(
-                "Created volume {name} from {source} as of {minute} ({}){reminder}",
-                ago(minute_ms)
-            ));
-        }
+    for v1::ClonedVolume { name, source } in cloned.clones {
+        wait_until_ready(change.control(), &name).await?;
+        let reminder = export_reminder(&change.control().volume(&name).await?);
+        lines.push(format!("Created volume {name} from {source} as of {minute}{reminder}"));
         names.push(name);
     }
     let json = json!({"names": names, "minute_ms": minute_ms, "previous": []});
-    Ok(change.report(Output::new("volume.rewind/1", json, lines.join("\n"))))
+    Ok(Output::new("volume.rewind/1", json, lines.join("\n")))
 }
 
 /// Measures the space of the volume's history. It stays unknown if that takes long, is denied or is incomplete.
@@ -244,14 +216,6 @@ pub fn history_text(history: &v1::RewindHistory) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_pattern_does_not_alter_the_name_of_the_project() {
-        assert_eq!(clone_name("old-{}", "db"), "old-db");
-        assert_eq!(clone_name("old-{}", "lab/db"), "lab/old-db");
-        assert_eq!(clone_name("test/{}", "lab/db"), "test/db");
-        assert_eq!(clone_name("old", "lab/db"), "old");
-    }
 
     /// Resolves a time in Central Europe in 2026. `now` is in UTC.
     fn in_berlin(text: &str, now: &str) -> Result<String, String> {

@@ -26,6 +26,8 @@ pub struct Inputs {
     pub random: [u8; 32],
     /// A new data key. The I/O layer adds it when it repeats a call that was refused with `KeyNeeded`.
     pub new_key: Option<WrappedKey>,
+    /// Likewise after `KeysNeeded`, for a call that creates several volumes.
+    pub new_keys: Vec<WrappedKey>,
     /// The bytes that one copy of each volume occupies. Only the calls about tiers need them.
     pub used: BTreeMap<VolumeId, u64>,
     /// The program of each metad, or `None` if it did not respond. Only `ListVersions` needs them.

@@ -32,7 +32,9 @@ pub(crate) use commands::{
 };
 pub use media::volumes_on_slow_media;
 pub(crate) use privileges::{changes_limits, default_class, sets_window};
-pub(crate) use quota::{check_arrival, check_growth, check_rename, check_snapshot_limit};
+pub(crate) use quota::{
+    NewVolume, check_arrival, check_growth, check_joint_demand, check_rename, check_snapshot_limit,
+};
 pub use quota::{check_new_name, check_new_size};
 pub use resolve::{
     catalog_entry, class_named, class_of, definition_views, expiries, follow_after, followed_guest,

@@ -9,6 +9,7 @@ use super::{CatalogRefusal, Property};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::snapshots;
 use crate::state::MetaState;
+use crate::stored::VolumeCreate;
 use proto::names::project_of;
 use proto::{ScheduleId, VolumeId};
 use schema::catalog::Layers;
@@ -25,6 +26,12 @@ pub(super) struct Demand<'a> {
     pub copies: u8,
     pub pool: &'a str,
     pub layers: Layers<'a>,
+}
+
+/// One of several volumes that a single command creates.
+pub(crate) struct NewVolume<'a> {
+    pub create: &'a VolumeCreate,
+    pub pool: String,
 }
 
 /// Checks that a volume may get this name, which requires its project to exist.
@@ -89,7 +96,24 @@ pub fn check_new_size(state: &MetaState, name: &str, size: u64) -> Result<(), Ad
     )
 }
 
+/// Checks the quotas for a new volume as if the `earlier` ones of its command existed already.
+pub(crate) fn check_joint_demand(
+    state: &MetaState,
+    new: &NewVolume,
+    earlier: &[NewVolume],
+) -> Result<(), AdminRefusal> {
+    let VolumeCreate { name, geometry, class, config, .. } = new.create;
+    let layers = layers(state, name, Some(&config.local));
+    let demand =
+        Demand { volume: None, name, size: geometry.size, copies: class.copies(), pool: &new.pool, layers };
+    check_demand_after(state, &demand, earlier)
+}
+
 pub(super) fn check_demand(state: &MetaState, demand: &Demand) -> Result<(), AdminRefusal> {
+    check_demand_after(state, demand, &[])
+}
+
+fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume]) -> Result<(), AdminRefusal> {
     let Demand { name, size, pool, ref layers, .. } = *demand;
     let project = project_of(name).unwrap_or_default().to_owned();
     let is_other = |volume: &VolumeId| Some(*volume) != demand.volume;
@@ -98,7 +122,9 @@ pub(super) fn check_demand(state: &MetaState, demand: &Demand) -> Result<(), Adm
     }
     if let Some((quota, _)) = layers.number(Property::Quota) {
         let others = volumes_of_project(state, &project).filter(is_other).map(|volume| state.size_of(volume));
-        let others = others.fold(0, u64::saturating_add);
+        let in_project = earlier.iter().filter(|new| project_of(&new.create.name) == Some(project.as_str()));
+        let others =
+            others.chain(in_project.map(|new| new.create.geometry.size)).fold(0, u64::saturating_add);
         if others.saturating_add(size) > quota {
             return Err(
                 CatalogRefusal::QuotaExceeded { name: name.into(), size, project, others, quota }.into()
@@ -114,6 +140,8 @@ pub(super) fn check_demand(state: &MetaState, demand: &Demand) -> Result<(), Adm
         let others = others
             .map(|(_, row)| &state.branches[&row.branch])
             .map(|row| (row.geometry.size, row.class.copies()));
+        let in_pool = earlier.iter().filter(|new| new.pool == pool);
+        let others = others.chain(in_pool.map(|new| (new.create.geometry.size, new.create.class.copies())));
         let raw =
             others.chain([(size, demand.copies)]).map(|(size, copies)| u128::from(size) * u128::from(copies));
         let drives = state

@@ -1,7 +1,9 @@
 //! Finds the points of a minute, and the histories that occupy a drive.
 
 use super::View;
-use super::commands::{GROUP_MAX, are_one_instant, droppable_history, history, rewind_window_ms};
+use super::commands::{
+    GROUP_MAX, are_one_instant, droppable_history, history, rewind_group, rewind_window_ms,
+};
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure};
@@ -30,6 +32,28 @@ pub(crate) fn find_source(state: &MetaState, volume: &str, word: &str) -> Result
         Some(minute_ms) => Ok(find_point(state, volume, minute_ms)?.1),
         None => Ok(find_snapshot(state, &SnapshotName { volume: volume.into(), snapshot: word.into() })?.0),
     }
+}
+
+/// Returns the names of the volumes in the rewind group of `volume`. They are all in its project.
+pub(super) fn group_members(state: &MetaState, volume: VolumeId) -> Vec<String> {
+    let Some(group) = rewind_group(state, volume) else { return Vec::new() };
+    let all = state.index().volume_names.iter().filter(|(_, id)| rewind_group(state, **id) == Some(group));
+    // The volume of a drill has the properties of its original.
+    all.filter(|(_, id)| state.hold(**id).is_none()).map(|(name, _)| name.clone()).collect()
+}
+
+/// Returns the volumes together with the other members of their rewind groups, sorted by name.
+pub(crate) fn with_their_groups(state: &MetaState, names: &[String]) -> Result<Vec<String>, AdminRefusal> {
+    let mut all = BTreeSet::new();
+    for name in names {
+        if all.insert(name.clone()) {
+            all.extend(group_members(state, find_volume(state, name)?));
+        }
+        if all.len() > GROUP_MAX {
+            return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
+        }
+    }
+    Ok(Vec::from_iter(all))
 }
 
 /// Looks up the point of each volume for a minute, and checks that all are from one instant.

@@ -17,7 +17,7 @@ pub use commands::{
     are_one_instant, droppable_history, history, last_minute, rewind_group, rewind_window_ms,
 };
 pub(crate) use guards::check_window;
-pub(crate) use lookup::{find_points, find_source, histories_on};
+pub(crate) use lookup::{find_points, find_source, histories_on, with_their_groups};
 pub(crate) use status::history_view;
 
 use crate::core::calls::ids::ProposalKey;

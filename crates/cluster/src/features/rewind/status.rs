@@ -1,7 +1,7 @@
 //! Describes the history of a volume, and warns of histories that are interrupted or may be shortened.
 
-use super::commands::{history, rewind_group, rewind_window_ms};
-use super::lookup::histories_on;
+use super::commands::{history, rewind_window_ms};
+use super::lookup::{group_members, histories_on};
 use super::recorder::history_obstacle;
 use crate::registry::View;
 use errors::health_codes;
@@ -31,13 +31,7 @@ pub(crate) fn history_view(view: &View, volume: VolumeId) -> Option<v1::RewindHi
     if window_ms == 0 && ranges.is_empty() {
         return None;
     }
-    let mut members = Vec::new();
-    if let Some(group) = rewind_group(state, volume) {
-        let all =
-            state.index().volume_names.iter().filter(|(_, id)| rewind_group(state, **id) == Some(group));
-        // The volume of a drill has the properties of its original.
-        members.extend(all.filter(|(_, id)| state.hold(**id).is_none()).map(|(name, _)| name.clone()));
-    }
+    let members = group_members(state, volume);
     let problem = if state.hold(volume).is_some() || recorder.missed_minutes(state, volume) > 1 {
         history_obstacle(view.core, state, volume)
             .unwrap_or_else(|| "the volume or its group could not be flushed in time".into())

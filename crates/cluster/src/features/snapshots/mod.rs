@@ -14,7 +14,8 @@ pub(crate) use policy::commands::{apply_policy_attach, forget_policies, max_snap
 pub use policy::commands::{find_policy, policies, policies_of, quota};
 
 use crate::core::hooks::{Fact, Hooks};
-use crate::registry::{Context, Feature, Notice, Phase, Registry, View};
+use crate::core::leader::Notice;
+use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
     PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyReplace, PolicyRun, Quota, QuotaSet,

@@ -41,15 +41,15 @@ impl Parent {
 }
 
 /// The settings of a new volume that depend on the state in which its command is applied.
-struct Checked {
+pub(super) struct Checked {
     parent: Option<Parent>,
     geometry: Geometry,
-    placement: Placement,
+    pub placement: Placement,
     policy: Option<ScheduleId>,
 }
 
 impl VolumeCreate {
-    fn check(&self, state: &MetaState) -> Result<Checked, AdminRefusal> {
+    pub(super) fn check(&self, state: &MetaState) -> Result<Checked, AdminRefusal> {
         if state.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }

@@ -72,6 +72,7 @@ impl Feature for Leader {
         registry.command::<stored::TrashEvict>();
         calls::register(registry);
         clone::calls::register(registry);
+        clone::minute::register(registry);
         trash::calls::register(registry);
         recover::register(registry);
     }

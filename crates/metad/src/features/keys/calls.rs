@@ -79,11 +79,12 @@ async fn check_distributed(members: &Members) -> Result<(), Status> {
     ))
 }
 
-/// Generates and wraps the data key of a new volume.
-pub async fn new_key(members: &Members) -> Result<Option<WrappedKey>, Status> {
+/// Generates and wraps the data keys of `count` new volumes.
+pub async fn new_keys(members: &Members, count: usize) -> Result<Vec<WrappedKey>, Status> {
     check_distributed(members).await?;
-    let wrapped = members.keys.with(|file| file.wrap(&[key_wrapping::generate()])).await;
-    Ok(wrapped.map_err(|cause| unavailable(&cause))?.pop())
+    let generate = move || Vec::from_iter(std::iter::repeat_with(key_wrapping::generate).take(count));
+    let wrapped = members.keys.with(move |file| file.wrap(&generate())).await;
+    wrapped.map_err(|cause| unavailable(&cause))
 }
 
 async fn read_keys<T: Send + 'static>(metad: &ClusterRpc, read: fn(&MetaState) -> T) -> Result<T, Status> {

@@ -6,7 +6,7 @@
 mod calls;
 pub mod file;
 
-pub use calls::{new_key, register, unlock};
+pub use calls::{new_keys, register, unlock};
 
 use crate::rpc::members::Members;
 use api::v1::MetadKeys;

@@ -149,6 +149,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         RestoreVolume OPERATORS RestoreVolumeRequest { name: "lab/w", to: volume }
         RewindVolumes OPERATORS RewindVolumesRequest { names: ["lab/w", volume].map(String::from), request_id: id }
         RewindVolumes OPERATORS RewindVolumesRequest { names: [volume.to_owned()], check_only: true }
+        CloneMinute OPERATORS CloneMinuteRequest { names: [volume.to_owned()], pattern: "{}2", request_id: id }
         RollbackVolume OPERATORS RollbackVolumeRequest { name: of(volume), request_id: id }
         RecoverVolume OPERATORS RecoverVolumeRequest { name: volume }
         FlattenVolume OPERATORS FlattenVolumeRequest { name: volume }

@@ -8,7 +8,7 @@ use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::sessions::in_use::Part;
 use crate::features::projects;
-use crate::features::rewind::find_points;
+use crate::features::rewind::{find_points, with_their_groups};
 use crate::features::volumes::Leader;
 use crate::features::volumes::settings::{class_of_new, config_of_new};
 use crate::registry::{Context, Registry, View};
@@ -105,7 +105,8 @@ fn rewind(
     call: &Call,
     request: v1::RewindVolumesRequest,
 ) -> Result<Reply<v1::RolledBack>> {
-    let v1::RewindVolumesRequest { names, minute_ms, check_only, .. } = request;
+    let v1::RewindVolumesRequest { names, minute_ms, check_only, group, .. } = request;
+    let names = if group { with_their_groups(cx.state, &names)? } else { names };
     if check_only {
         find_points(cx.state, &names, minute_ms)?;
         return Ok(Reply::Now(v1::RolledBack::default()));

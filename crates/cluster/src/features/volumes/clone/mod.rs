@@ -8,6 +8,7 @@
 
 pub(super) mod calls;
 pub(super) mod commands;
+pub(super) mod minute;
 
 use crate::core::calls::call::{Call, Result};
 use crate::core::calls::ids::{ProposalKey, Token};
