@@ -13,6 +13,7 @@ pub mod survey;
 #[cfg(test)]
 mod tests;
 pub mod verbs;
+mod volumes;
 
 use crate::registry::Registry;
 use crate::stored::{

@@ -71,6 +71,16 @@ impl MetaState {
         })
     }
 
+    /// Changes the minutes or the age of an existing point.
+    pub(crate) fn change_point(
+        &mut self,
+        view: SnapshotKey,
+        change: impl FnOnce(RewindPoint) -> RewindPoint,
+    ) {
+        let row = self.snapshots.get_mut(&view).expect("the caller looked it up");
+        row.rewind = row.rewind.map(change);
+    }
+
     /// Returns whether the view is a point, which may not be sealed yet.
     pub fn is_rewind_point(&self, view: SnapshotKey) -> bool {
         self.snapshots.get(&view).is_some_and(|row| row.rewind.is_some())

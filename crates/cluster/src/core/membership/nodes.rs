@@ -24,8 +24,15 @@ use schema::v1::JobState;
 /// A readmitted node's process numbers continue above the next multiple of this. The old host may have started
 /// processes that metad never saw, and must not catch up with the new host by restarting.
 const READMIT_PROCESS_STEP: u64 = 1_000_000;
+/// The key ID of a revoked node. Finding a key with this digest is infeasible.
+const REVOKED_KEY: PublicKeyId = PublicKeyId(u128::MAX);
 
 impl MetaState {
+    /// Gives an existing node an identity that no certificate matches.
+    pub(crate) fn revoke_identity(&mut self, id: NodeId) {
+        self.nodes.get_mut(&id).expect("the caller looked it up").identity = REVOKED_KEY;
+    }
+
     pub(crate) fn apply_node_drain(&mut self, at: u64, id: NodeId, drain: bool) -> Decision {
         let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
         let name = node.name.clone();

@@ -2,6 +2,7 @@
 
 use crate::core::commands::command::Command;
 use crate::core::commands::op::HoldRule;
+use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::Hold;
 use proto::{BranchId, VolumeId};
@@ -17,6 +18,25 @@ impl MetaState {
     /// Returns the volume's hold, if it has one.
     pub fn hold(&self, volume: VolumeId) -> Option<&Hold> {
         self.holds.get(&volume)
+    }
+
+    /// Sets or releases the hold of an existing volume. Unless the ticket stays the same, that fences the volume's guest.
+    pub(crate) fn replace_hold(&mut self, at: u64, volume: VolumeId, hold: Option<Hold>) {
+        let ticket = |hold: Option<&Hold>| hold.map(|hold| hold.ticket);
+        if ticket(self.hold(volume)) != ticket(hold.as_ref()) {
+            // Neither the previous holder nor a guest from before the hold may write again.
+            let branch = self.any_volume(volume).expect("the caller looked it up").branch;
+            let row = &self.branches[&branch];
+            if row.guest().is_some() {
+                self.apply_release(at, branch, row.epoch);
+            }
+            self.invalidate_earlier_guests(branch);
+        }
+        match hold {
+            Some(hold) => self.holds.insert(volume, hold),
+            None => self.holds.remove(&volume),
+        };
+        self.record_change(Change::Policies);
     }
 
     /// Refuses a volume that is held.

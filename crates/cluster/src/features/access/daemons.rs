@@ -2,7 +2,7 @@
 
 use super::departure::find_host;
 use super::rows::Digest;
-use super::{Leader, REVOKED_KEY, Tables, conclude, with_flag};
+use super::{Leader, Tables, conclude, with_flag};
 use crate::core::calls::call::invalid;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
@@ -270,7 +270,7 @@ impl Apply for NodeRevoke {
         let host = find_host(state, &self.name)?;
         state.features.access.cancel_join_tokens();
         if let Some(node) = host.node {
-            state.nodes.get_mut(&node).expect("the node was just found").identity = REVOKED_KEY;
+            state.revoke_identity(node);
             conclude(state, at, AccessEvent::NodeRevoked { name: host.name.clone() })?;
         } else {
             conclude(state, at, AccessEvent::TokensCancelled)?;

@@ -42,8 +42,6 @@ use schema::table::{Single, Table};
 
 /// The key ID of a user without a certificate. Finding a key with this digest is infeasible.
 pub const NO_KEY: PublicKeyId = PublicKeyId(0);
-/// The key ID of a revoked node. Finding a key with this digest is infeasible.
-const REVOKED_KEY: PublicKeyId = PublicKeyId(u128::MAX);
 
 schema::tables! {
     /// This feature's part of the replicated state.

@@ -36,8 +36,7 @@ pub(crate) fn restart_age(state: &mut MetaState, volume: VolumeId) {
     }
 }
 
-/// Removes the hold and the activity of an erased volume.
+/// Removes the activity of an erased volume.
 pub(crate) fn forget_use(state: &mut MetaState, volume: VolumeId) {
-    state.holds.remove(&volume);
     state.features.backups.activities.remove(&volume);
 }

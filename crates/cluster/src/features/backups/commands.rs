@@ -6,7 +6,6 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::schedules::action::WHOLE_CLUSTER;
 use crate::core::sessions::in_use::Part;
-use crate::core::tables::changelog::Change;
 use crate::features::{projects, publications};
 use crate::registry::View;
 use crate::state::MetaState;
@@ -273,23 +272,9 @@ fn check_hold_change(state: &MetaState, volume: VolumeId) -> Result<()> {
 
 /// Places, replaces or releases the hold of an existing volume that is neither frozen nor published.
 pub(crate) fn set_hold(state: &mut MetaState, at: u64, volume: VolumeId, hold: Option<Hold>) {
-    let ticket = |hold: Option<&Hold>| hold.map(|hold| hold.ticket);
-    if ticket(state.hold(volume)) != ticket(hold.as_ref()) {
-        // Neither the previous holder nor a guest from before the hold may write again.
-        let branch = state.any_volume(volume).expect("the change was checked").branch;
-        let row = &state.branches[&branch];
-        if row.guest().is_some() {
-            state.apply_release(at, branch, row.epoch);
-        }
-        state.invalidate_earlier_guests(branch);
-    }
-    if hold.is_none() {
+    state.replace_hold(at, volume, hold);
+    if state.hold(volume).is_none() {
         restart_age(state, volume);
         projects::end_unintended_expiry(state, volume);
     }
-    match hold {
-        Some(hold) => state.holds.insert(volume, hold),
-        None => state.holds.remove(&volume),
-    };
-    state.record_change(Change::Policies);
 }

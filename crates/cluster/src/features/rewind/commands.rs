@@ -167,8 +167,7 @@ impl Apply for HistoryExtend {
                 continue;
             }
             for view in views {
-                let row = state.snapshots.get_mut(&view).expect("listed above");
-                row.rewind = row.rewind.map(|point| RewindPoint { last_ms: minute_ms, uptime_ms, ..point });
+                state.change_point(view, |point| RewindPoint { last_ms: minute_ms, uptime_ms, ..point });
                 has_extended = true;
             }
         }
@@ -186,8 +185,8 @@ pub fn are_one_instant(state: &MetaState, views: &[View]) -> bool {
 pub(super) fn on_point_sealed(state: &mut MetaState, view: View) {
     let Some(point) = state.snapshots[&view].rewind else { return };
     if is_start_of(state, point.first_ms) {
-        let point = RewindPoint { uptime_ms: state.uptime_ms(), ..point };
-        state.snapshots.get_mut(&view).expect("looked up above").rewind = Some(point);
+        let uptime_ms = state.uptime_ms();
+        state.change_point(view, |point| RewindPoint { uptime_ms, ..point });
     } else {
         drop_points(state, &[view]);
     }
@@ -249,21 +248,14 @@ impl Apply for Rewind {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         // One rollback can use up the quota that the next one needs. Each volume therefore has its new size while the
         // later ones are checked.
-        let mut geometries = BTreeMap::new();
-        let checked = self.items.iter().try_for_each(|item| {
+        let mut checked = BTreeSet::new();
+        state.check_with_sizes(&self.items, |state, item| {
             let branch = item.safety.branch;
-            if geometries.contains_key(&branch) {
+            if !checked.insert(branch) {
                 return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
             }
-            let new = check_rewind(state, item)?;
-            let row = state.branches.get_mut(&branch).expect("checked above");
-            geometries.insert(branch, std::mem::replace(&mut row.geometry, new));
-            Ok(())
-        });
-        for (branch, old) in geometries {
-            state.branches.get_mut(&branch).expect("checked above").geometry = old;
-        }
-        checked?;
+            Ok((branch, check_rewind(state, item)?.size))
+        })?;
         for item in &self.items {
             volumes::apply_rollback(
                 state,

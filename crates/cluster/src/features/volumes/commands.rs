@@ -6,7 +6,6 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_size, check_volume_name};
 use crate::core::sessions::in_use::Part;
-use crate::core::tables::changelog::Change;
 use crate::features::{projects, snapshots};
 use crate::registry::View;
 use crate::state::MetaState;
@@ -50,8 +49,7 @@ impl Apply for VolumeDelete {
         let id = self.volume;
         let branch = check_delete(state, at, id, self.force.as_ref(), self.with_snapshots, false)?;
         state.check_inventory_complete(id)?;
-        let name = state.volumes.remove(&id).expect("checked above").name;
-        state.index.volume_names.remove(&name);
+        let name = state.remove_volume(id).name;
         state.end_job(at, branch, JobState::Aborted);
         erase_volume(state, at, id, branch, &name);
         state.log_event(at, EventKind::VolumeDeleted { name, forced: self.force.clone() });
@@ -112,10 +110,7 @@ impl Apply for VolumeRename {
         if row.phase() == Phase::Creating {
             return Err(AdminRefusal::NotReady { name });
         }
-        state.index.volume_names.remove(from);
-        state.index.volume_names.insert(to.clone(), id);
-        state.volumes.get_mut(&id).expect("looked up above").name.clone_from(to);
-        state.label_changed(id, branch);
+        state.rename_volume(id, to);
         projects::catalog_renamed(state, from, to);
         state.restart_age(id);
         state.log_event(at, EventKind::VolumeRenamed { from: from.clone(), to: to.clone() });
@@ -166,17 +161,7 @@ impl Apply for VolumeResize {
         let added = geometry.chunks().saturating_sub(old_chunks);
         state.check_plan(plan, added, row.class.copies())?;
         state.check_plan_in(plan, &state.placement(id))?;
-        let row = state.branches.get_mut(&branch).expect("looked up above");
-        row.geometry = geometry;
-        if added > 0 {
-            row.set_phase(Phase::Growing);
-            row.placement += 1;
-            state.append_chunks(at, branch, plan);
-        } else {
-            // A session stores the size too, but only the index of a list reveals a rollback of the metadata.
-            state.queue_retention_lists(branch);
-        }
-        state.record_change(Change::Resized(branch));
+        state.grow_branch(at, branch, to, plan);
         state.log_event(at, EventKind::VolumeResized { name, from, to });
         Ok(AdminResponse::Done)
     }

@@ -6,9 +6,9 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
 use crate::features::{keys, projects, snapshots};
 use crate::state::MetaState;
-use crate::stored::{ViewId, Volume, VolumeCreate};
+use crate::stored::{ViewId, VolumeCreate};
 use proto::compat::FeatureLevel;
-use proto::{Geometry, Level, ScheduleId, VolumeId};
+use proto::{Geometry, Level, ScheduleId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::Placement;
@@ -98,13 +98,9 @@ impl Apply for VolumeCreate {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let Checked { parent, geometry, placement, policy } = self.check(state)?;
 
-        state.header.last_volume += 1;
-        let volume = VolumeId(state.header.last_volume);
         let link = parent.as_ref().map(|parent| parent.level);
-        let branch = state.add_branch(at, volume, geometry, self.class, link, &self.plan);
+        let (volume, branch) = state.add_volume(at, &self.name, geometry, self.class, link, &self.plan);
         let name = self.name.clone();
-        state.volumes.insert(volume, Volume { name: name.clone(), branch, created_ms: at });
-        state.index.volume_names.insert(name.clone(), volume);
         state.set_initial_placement(volume, placement);
         if let Some(key) = &self.key {
             keys::store_key(state, key);

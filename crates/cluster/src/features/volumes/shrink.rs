@@ -18,7 +18,6 @@
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_size;
-use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::branch_job::BranchWork;
 use crate::stored::{JobStarted, Phase, Shrink, Shrunk, VolumeShrink};
@@ -26,7 +25,6 @@ use proto::BranchId;
 use proto::control::{MetaRefusal, MetaResponse};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
-use schema::v1::JobState;
 
 /// Starts shrinking a volume. If the same job is already running, its ID is returned.
 impl Apply for VolumeShrink {
@@ -102,12 +100,7 @@ impl Apply for Shrunk {
 }
 
 fn commit_shrink(state: &mut MetaState, at: u64, branch: BranchId, from: u64, to: u64) {
-    let row = state.branches.get_mut(&branch).expect("looked up by the caller");
-    assert_eq!(row.geometry.size, from, "the size cannot change while a shrink job runs");
-    row.geometry.size = to;
-    state.invalidate_earlier_guests(branch);
-    state.end_job(at, branch, JobState::Done);
-    state.record_change(Change::Resized(branch));
+    state.shrink_branch(at, branch, from, to);
     let name = state.branch_name(branch);
     state.log_event(at, EventKind::VolumeResized { name, from, to });
 }

@@ -25,7 +25,7 @@ use crate::stored::{
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::v1::{HoldKind, JobState, SnapshotPurpose};
+use schema::v1::{HoldKind, SnapshotPurpose};
 use std::collections::BTreeMap;
 
 type Point = (BranchId, Generation);
@@ -205,31 +205,11 @@ pub(crate) fn apply_rollback(
     let key = keys::key_of_volume(state, volume);
     let new = state.add_branch(at, volume, geometry, class, Some(level), plan);
     state.bind_key(new, key);
-    state.volumes.get_mut(&volume).expect("checked above").branch = new;
-    state.end_job(at, old, JobState::Aborted);
-    retire_branch(state, old);
+    state.replace_branch(at, volume, new);
     state.restart_age(volume);
     let name = state.branch_name(new);
     let to = state.snapshot_name(point.0, point.1);
     state.log_event(at, EventKind::RolledBack { name, to });
     state.assign_creator(at, new, plan);
     Ok(AdminResponse::Done)
-}
-
-/// Retires the branch that a rollback replaced. No guest writes it again, and its last head is not
-/// retained.
-fn retire_branch(state: &mut MetaState, branch: BranchId) {
-    state.end_session(branch);
-    state.set_assigned(branch, None);
-    let row = state.branches.get_mut(&branch).expect("the caller looked it up");
-    row.generation = Generation(row.generation.0 + 1);
-    if row.clean && row.session.is_none() {
-        row.unsealed = row.generation;
-    } else {
-        // Replicas may differ in the last head until a maintenance session has closed the branch cleanly.
-        state.index.unclosed.insert(branch);
-    }
-    state.queue_retention_lists(branch);
-    state.views_changed(branch);
-    state.erase_if_unreferenced(branch);
 }

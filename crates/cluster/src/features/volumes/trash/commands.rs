@@ -11,7 +11,6 @@ use crate::core::branches::verbs::not_trashed;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
-use crate::core::tables::changelog::Change;
 use crate::features::volumes::commands::check_delete;
 use crate::features::{access, backups, keys, projects, snapshots};
 use crate::registry::View;
@@ -52,17 +51,9 @@ pub(crate) fn move_to_trash(
     if state.branches[&branch].guest().is_some() {
         state.end_session(branch);
     }
-    let volume = state.volumes.remove(&id).expect("checked above");
-    state.index.volume_names.remove(&volume.name);
-    state.forget_usage(id);
-    let until_ms = at.saturating_add(retention_ms);
-    let kind = EventKind::VolumeTrashed { name: volume.name.clone(), until_ms, forced: force.cloned() };
-    let until_uptime_ms = state.uptime_ms().saturating_add(retention_ms);
-    let trashed_index = state.applied();
-    state.trash.insert(id, Trashed { volume, trashed_ms: at, trashed_index, until_ms, until_uptime_ms });
-    state.record_change(Change::Branch(branch));
-    state.label_changed(id, branch);
-    state.log_event(at, kind);
+    let name = state.volumes[&id].name.clone();
+    let until_ms = state.trash_volume(at, id, retention_ms);
+    state.log_event(at, EventKind::VolumeTrashed { name, until_ms, forced: force.cloned() });
     VolumeTrashed { until_ms }
 }
 
@@ -83,13 +74,7 @@ impl Apply for VolumeRestore {
             return Err(AdminRefusal::RestoreNameTaken { name: name.to_owned(), volume: id });
         }
         let was = row.volume.name.clone();
-        let branch = row.volume.branch;
-        let mut volume = state.trash.remove(&id).expect("looked up above").volume;
-        name.clone_into(&mut volume.name);
-        state.volumes.insert(id, volume);
-        state.index.volume_names.insert(name.to_owned(), id);
-        state.record_change(Change::Branch(branch));
-        state.label_changed(id, branch);
+        state.undelete_volume(id, name);
         projects::catalog_restored(state, id);
         state.restart_age(id);
         state.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
@@ -120,8 +105,7 @@ impl Apply for VolumePurge {
         if !clones.is_empty() {
             return Err(AdminRefusal::TrashedHasClones { name, clones });
         }
-        let branch = row.volume.branch;
-        state.trash.remove(&id);
+        let branch = state.remove_volume(id).branch;
         erase_volume(state, at, id, branch, &name);
         state.log_event(at, EventKind::VolumeDeleted { name, forced: None });
         Ok(AdminResponse::Done)
@@ -140,7 +124,7 @@ impl Apply for TrashEvict {
         if !evictable_trash(state, at, drive).contains(&(trashed, id)) {
             return false;
         }
-        let Volume { name, branch, .. } = state.trash.remove(&id).expect("listed above").volume;
+        let Volume { name, branch, .. } = state.remove_volume(id);
         erase_volume(state, at, id, branch, &name);
         let reason = format!(
             "it was in the trash, and a guest needed its space on drive {}",
@@ -184,18 +168,11 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
     backups::forget_use(state, id);
     access::forget_grants(state, id);
     projects::catalog_erased(state, id);
-    state.forget_placement(at, id);
-    state.forget_usage(id);
-    // Newest first, because a fork must be erased before its parent.
-    let branches: Vec<BranchId> = state.branches_of(id).rev().collect();
-    for b in &branches {
-        state.forget_snapshots(*b);
-        state.frozen.remove(b);
+    state.forget_volume(at, id);
+    for b in Vec::from_iter(state.branches_of(id).rev()) {
+        state.forget_snapshots(b);
     }
-    state.remove_branch(branch);
-    for b in branches {
-        state.erase_if_unreferenced(b);
-    }
+    state.erase_branches(id, branch);
     keys::log_key_destroyed(state, at, key, name);
 }
 
