@@ -27,6 +27,8 @@ pub(crate) enum Fact<'a> {
     NodeRemoved(NodeId),
     /// No earlier guest of the branch may resume, because the contents may change behind it.
     GuestsInvalidated(BranchId),
+    /// A volume is gone for good. A feature now removes its rows for that volume.
+    VolumeErased(VolumeId),
     BranchRemoved(BranchId),
     /// A snapshot or a rewind point has been sealed.
     Sealed((BranchId, Generation)),

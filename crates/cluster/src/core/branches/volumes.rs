@@ -3,6 +3,7 @@
 //! They keep the rows, the index of names and the labels on the drives consistent. The calling command checks its
 //! rules beforehand, and logs the event.
 
+use crate::core::hooks::Fact;
 use crate::core::placement::plan::Plan;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
@@ -78,6 +79,7 @@ impl MetaState {
     /// Removes the rows that belong to a removed volume, except for its snapshots and branches.
     pub(crate) fn forget_volume(&mut self, at: u64, id: VolumeId) {
         self.holds.remove(&id);
+        self.announce(Fact::VolumeErased(id));
         self.forget_placement(at, id);
         self.forget_usage(id);
     }

@@ -106,7 +106,7 @@ pub(crate) fn grant_to_creator(state: &mut MetaState, command: &Command, respons
 }
 
 /// Removes the grants for an erased volume.
-pub(crate) fn forget_grants(state: &mut MetaState, volume: VolumeId) {
+pub(super) fn forget_grants(state: &mut MetaState, volume: VolumeId) {
     for (user, _) in grants_for(state, volume) {
         state.features.access.grants.remove(&(volume, user));
     }

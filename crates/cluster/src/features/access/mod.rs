@@ -22,8 +22,9 @@ mod users;
 
 pub use daemons::{found, may_rejoin};
 pub use departure::{Host, find_host};
+pub(crate) use grants::grant_to_creator;
+pub(crate) use grants::move_grants;
 pub use grants::{access_list, grants_for};
-pub(crate) use grants::{forget_grants, grant_to_creator, move_grants};
 pub use login::INVITATION_TTL_MS;
 pub(crate) use users::revoke_project_members;
 
@@ -90,6 +91,7 @@ impl Hooks for Reactions {
                     metad.name = to.into();
                 }
             }
+            Fact::VolumeErased(volume) => grants::forget_grants(state, volume),
             _ => {}
         }
     }

@@ -37,6 +37,6 @@ pub(crate) fn restart_age(state: &mut MetaState, volume: VolumeId) {
 }
 
 /// Removes the activity of an erased volume.
-pub(crate) fn forget_use(state: &mut MetaState, volume: VolumeId) {
+pub(super) fn forget_use(state: &mut MetaState, volume: VolumeId) {
     state.features.backups.activities.remove(&volume);
 }

@@ -38,7 +38,7 @@ mod tests;
 mod upkeep;
 
 pub use self::activity::activity;
-pub(crate) use self::activity::{forget_use, note_activity, restart_age};
+pub(crate) use self::activity::{note_activity, restart_age};
 pub(crate) use self::commands::set_hold;
 pub use self::schedules::{affects_shared_schedules, shared_schedules};
 
@@ -122,8 +122,10 @@ struct Reactions;
 
 impl Hooks for Reactions {
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        if matches!(fact, Fact::MetadataRestored) {
-            commands::reset_cold_volumes(state);
+        match fact {
+            Fact::MetadataRestored => commands::reset_cold_volumes(state),
+            Fact::VolumeErased(volume) => activity::forget_use(state, volume),
+            _ => {}
         }
     }
 }

@@ -376,8 +376,3 @@ fn end_expiry_of_managed_disk(state: &mut MetaState, volume: VolumeId) {
         end_unintended_expiry(state, volume);
     }
 }
-
-/// Removes the row of an erased volume.
-pub(crate) fn catalog_erased(state: &mut MetaState, volume: VolumeId) {
-    state.features.projects.volumes.remove(&volume);
-}

@@ -27,8 +27,8 @@ mod windows;
 
 pub use calls::parse_edits;
 pub(crate) use commands::{
-    catalog_created, catalog_edited, catalog_erased, catalog_renamed, catalog_restored, check_creation,
-    check_policy_unused, edited_settings, end_unintended_expiry,
+    catalog_created, catalog_edited, catalog_renamed, catalog_restored, check_creation, check_policy_unused,
+    edited_settings, end_unintended_expiry,
 };
 pub use media::volumes_on_slow_media;
 pub(crate) use privileges::{changes_limits, default_class, sets_window};
@@ -47,7 +47,7 @@ pub use schema::catalog::{CatalogEvent, CatalogRefusal, Config, Source, is_requi
 pub use schema::properties::{Edits, Properties, Property, Value};
 pub(crate) use windows::{check_window_after, check_window_as};
 
-use crate::core::hooks::Hooks;
+use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
 use crate::core::placement::plan::Plan;
 use crate::registry::{Context, Feature, Phase, Registry};
@@ -150,5 +150,11 @@ impl Hooks for Reactions {
         let all_exist =
             state.features.projects.volumes.keys().all(|volume| state.any_volume(*volume).is_some());
         if all_exist { Ok(()) } else { Err("an unknown volume has properties or labels") }
+    }
+
+    fn on(&self, state: &mut MetaState, fact: Fact) {
+        if let Fact::VolumeErased(volume) = fact {
+            state.features.projects.volumes.remove(&volume);
+        }
     }
 }

@@ -12,7 +12,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::volumes::commands::check_delete;
-use crate::features::{access, backups, keys, projects, snapshots};
+use crate::features::{keys, projects, snapshots};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{TrashEvict, Trashed, Volume, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
@@ -165,9 +165,6 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
     }
     state.forget_runs(id);
     snapshots::forget_policies(state, id);
-    backups::forget_use(state, id);
-    access::forget_grants(state, id);
-    projects::catalog_erased(state, id);
     state.forget_volume(at, id);
     for b in Vec::from_iter(state.branches_of(id).rev()) {
         state.forget_snapshots(b);
