@@ -6,6 +6,7 @@
 //!
 //! The state is a set of [tables](schema::table) plus an index derived from them. The core's tables are declared here,
 //! and each feature declares its own. [`crate::core::commands::op`] has the rules for the commands that change them.
+//! A feature may read the core's tables, but changes them only through the core's methods.
 //!
 //! # Invariants
 //!
