@@ -26,13 +26,17 @@ use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::{Build, SUPPORTED};
 use schema::access::{AccessEvent, AccessRefusal};
 use schema::event::EventKind;
-use schema::roles::privileges::READ_LOG;
+use schema::roles::Callers;
+use schema::roles::privileges::Privilege;
 use schema::rpc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tonic::Status;
+
+/// Reading a daemon's recent log.
+const READ_LOG: Privilege = Privilege { callers: Callers::CLUSTER_ADMINS, action: "read logs" };
 
 /// How long to wait for a prospective member to report its identity.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,4 +1,6 @@
 //! The options of calls that need a higher role than the call itself, and the actions that are not calls.
+//!
+//! This module has the privileges that several features or programs share. Every other one is a constant beside its check.
 
 use super::Callers;
 
@@ -20,30 +22,14 @@ const fn only(callers: Callers, action: &'static str) -> Privilege {
 pub const ERASE: Privilege = only(Callers::ADMINS, "erase data, or reduce its protection");
 /// Overriding a safeguard, such as that of an attached volume or a protected snapshot.
 pub const FORCE: Privilege = only(Callers::ADMINS, "use force");
-/// Making a volume smaller.
-pub const SHRINK: Privilege = only(Callers::OPERATORS, "shrink volumes");
-/// Protecting a snapshot when it is taken.
-pub const PROTECT: Privilege = only(Callers::OPERATORS, "protect snapshots");
 /// Setting a quota or a performance limit of a project or of one of its volumes, or lifting one by changing the class.
 pub const SET_LIMITS: Privilege =
     only(Callers::CLUSTER_ADMINS, "change the limits of a project or of its volumes");
-/// Renaming or restoring a volume into another project, whose limits and members then apply to it.
-pub const CHANGE_PROJECT: Privilege = only(Callers::CLUSTER_ADMINS, "move a volume into or out of a project");
 /// Cloning a volume or restoring its backup into or out of a project, where other users can read it.
 /// A provisioner may, because it can read the volumes that it may clone.
 pub const COPY_OUT: Privilege =
     only(Callers::CLUSTER_ADMINS.and(Callers::PROVISIONERS), "copy a volume into or out of a project");
 /// Cancelling a job that only an administrator or a schedule can start, such as a drain.
 pub const CANCEL_CLUSTER_JOB: Privilege = only(Callers::CLUSTER_ADMINS, "cancel a job that it cannot start");
-/// Reading a daemon's recent log.
-pub const READ_LOG: Privilege = only(Callers::CLUSTER_ADMINS, "read logs");
-/// Backing up the metadata, taking over another cluster's backups, or overriding a bandwidth limit or the properties
-/// in a backup. The backup daemons act as root, so they would not check these.
-pub const DIRECT_BACKUPS: Privilege =
-    only(Callers::CLUSTER_ADMINS, "use --metadata, --take-over, --bwlimit or --set in a backup or a restore");
-/// Opening a volume or snapshot with NBD over TCP although the user has no grant for it.
-/// A role in the whole cluster is not enough, so that the certificate of a person or of a tool does not give access to
-/// all data.
-pub const OPEN_WITHOUT_GRANT: Privilege = only(Callers::PROJECT_OPERATORS, "open volumes without a grant");
 /// Reading the metrics page of a daemon, which mixes all projects.
 pub const READ_METRICS: Privilege = only(Callers::CLUSTER_VIEWERS, "read metrics");

@@ -14,10 +14,16 @@ use proto::names::project_of;
 use proto::text::text_if;
 use schema::access::{AccessEvent, AccessRefusal};
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::roles::Role;
-use schema::roles::privileges::OPEN_WITHOUT_GRANT;
+use schema::roles::privileges::Privilege;
+use schema::roles::{Callers, Role};
 use schema::v1;
 use std::collections::BTreeMap;
+
+/// Opening a volume or snapshot with NBD over TCP although the user has no grant for it.
+/// A role in the whole cluster is not enough, so that the certificate of a person or of a tool does not give access to
+/// all data.
+const OPEN_WITHOUT_GRANT: Privilege =
+    Privilege { callers: Callers::PROJECT_OPERATORS, action: "open volumes without a grant" };
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.command::<VolumeGrant>();

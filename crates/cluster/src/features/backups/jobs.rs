@@ -12,13 +12,21 @@ use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
 use schema::backups::Retention;
 use schema::properties::Property;
-use schema::roles::privileges::{COPY_OUT, DIRECT_BACKUPS};
+use schema::roles::Callers;
+use schema::roles::privileges::{COPY_OUT, Privilege};
 use schema::rows::task_work::Work;
 use schema::rows::{
     BackupWork, CatalogEntry, DeleteWork, DrillWork, MetadataWork, Owner, PruneWork, RestoreWork, VerifyWork,
 };
 use schema::v1::{self, SnapshotName};
 use std::collections::BTreeSet;
+
+/// Backing up the metadata, taking over another cluster's backups, or overriding a bandwidth limit or the properties
+/// in a backup. The backup daemons act as root, so they would not check these.
+const DIRECT_BACKUPS: Privilege = Privilege {
+    callers: Callers::CLUSTER_ADMINS,
+    action: "use --metadata, --take-over, --bwlimit or --set in a backup or a restore",
+};
 
 /// The most backups and restores that the operators of one project can have queued or running.
 const PENDING_MAX: usize = 256;

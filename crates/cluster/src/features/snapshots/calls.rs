@@ -18,7 +18,7 @@ use proto::SnapshotId;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::request::parse_id;
 use schema::roles::Callers;
-use schema::roles::privileges::{ERASE, FORCE, PROTECT, Privilege};
+use schema::roles::privileges::{ERASE, FORCE, Privilege};
 use schema::snapshots::{Creator, Keeper};
 use schema::v1::{Marks, SnapshotPurpose};
 use schema::{rpc, v1};
@@ -29,6 +29,9 @@ const CHANGE_MARKS: Privilege =
 /// Choosing a purpose that is exempt from the quotas, or changing a purpose.
 const CHOOSE_PURPOSE: Privilege =
     Privilege { callers: Callers::CLUSTER_ADMINS, action: "give a snapshot this purpose" };
+
+/// Protecting a snapshot when it is taken.
+const PROTECT: Privilege = Privilege { callers: Callers::OPERATORS, action: "protect snapshots" };
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CreateSnapshots, create, when_sealed).issues_numbers();

@@ -19,8 +19,15 @@ use crate::stored::{Class, Flatten, Migrate, VolumeRename, VolumeResize, VolumeS
 use errors::{ErrorCode, Failure};
 use proto::control::WatchUpdate;
 use proto::{Geometry, NodeId};
-use schema::roles::privileges::{CHANGE_PROJECT, ERASE, FORCE, SHRINK};
+use schema::roles::Callers;
+use schema::roles::privileges::{ERASE, FORCE, Privilege};
 use schema::{rpc, v1};
+
+/// Making a volume smaller.
+const SHRINK: Privilege = Privilege { callers: Callers::OPERATORS, action: "shrink volumes" };
+/// Renaming or restoring a volume into another project, whose limits and members then apply to it.
+pub(super) const CHANGE_PROJECT: Privilege =
+    Privilege { callers: Callers::CLUSTER_ADMINS, action: "move a volume into or out of a project" };
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CreateVolume, create, finish::created).issues_numbers().sees_dry_run();
