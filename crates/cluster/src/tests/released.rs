@@ -19,16 +19,17 @@ use std::collections::BTreeSet;
 
 const FILE: &str = "metadata-schema.txt";
 const PACKAGES: [&str; 3] = ["blockd.stored", "blockd.rows", "blockd.values"];
-/// The API's messages that are rows or cached results, although no field of a stored message has their type.
-const STORED_API_MESSAGES: [&str; 7] = [
-    "blockd.v1.ClonedVolumes",
-    "blockd.v1.Committed",
-    "blockd.v1.ConditionResponse",
-    "blockd.v1.Event",
-    "blockd.v1.RemovedHost",
-    "blockd.v1.VolumeCreated",
-    "blockd.v1.VolumeRecovered",
-];
+
+/// Returns whether the message can be in the metadata even if no field has its type.
+fn is_stored(message: &MessageDescriptor) -> bool {
+    let has_option = |name: &str| {
+        let option = DECODER.descriptors().get_extension_by_name(name).unwrap();
+        message.options().has_extension(&option)
+    };
+    PACKAGES.contains(&message.package_name())
+        || has_option("blockd.v1.stored")
+        || has_option("blockd.v1.job_result")
+}
 
 /// Adds the lines of a message, and of all types that its fields have.
 fn describe(message: &MessageDescriptor, lines: &mut BTreeSet<String>) {
@@ -67,7 +68,7 @@ fn describe(message: &MessageDescriptor, lines: &mut BTreeSet<String>) {
 fn current_format() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for message in DECODER.descriptors().all_messages() {
-        if PACKAGES.contains(&message.package_name()) || STORED_API_MESSAGES.contains(&message.full_name()) {
+        if is_stored(&message) {
             describe(&message, &mut lines);
         }
     }
@@ -183,6 +184,7 @@ fn a_format_may_only_gain_messages_and_optional_fields() {
     let full = current_format();
     for (part, may_be_added) in [
         (" blockd.stored.Hold", true),
+        (" blockd.v1.VolumeCreated", true),
         (" maintenance_ms", true),
         (" flap_count", false),
         (" PHASE_GROWING", true),
