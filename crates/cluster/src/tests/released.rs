@@ -16,8 +16,11 @@ use schema::Any;
 use schema::properties::Property;
 use schema::reflect::{Kind, MessageDescriptor};
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 const FILE: &str = "metadata-schema.txt";
+const ADVICE: &str =
+    "`cargo xtask fixtures` adds to an unreleased level; see docs/internals/compatibility.md";
 const PACKAGES: [&str; 3] = ["blockd.stored", "blockd.rows", "blockd.values"];
 
 /// Returns whether the message can be in the metadata even if no field has its type.
@@ -76,6 +79,10 @@ fn current_format() -> BTreeSet<String> {
     lines.extend(REGISTERED.commands.keys().map(|name| format!("command {name}")));
     lines.extend(Property::all().map(|property| format!("property {}", property.key())));
     lines
+}
+
+fn read_format(path: &Path) -> BTreeSet<String> {
+    std::fs::read_to_string(path).unwrap().lines().map(String::from).collect()
 }
 
 /// Returns the reasons why a build with the `current` format would misread data in the `recorded` one.
@@ -163,19 +170,22 @@ fn additions_without_level(
 fn released_rows_and_commands_are_unchanged() {
     let level = SUPPORTED.max.0;
     let current = current_format();
-    if let Some(path) = fixtures::recording(level, FILE) {
+    // An earlier build of this level stops at an addition, but would misread any other change. That needs a new level.
+    let has_only_grown =
+        |path: &PathBuf| !path.exists() || incompatibilities(&read_format(path), &current).is_empty();
+    if let Some(path) = fixtures::unreleased(level, FILE).filter(has_only_grown) {
         std::fs::write(path, String::from_iter(current.iter().map(|line| format!("{line}\n")))).unwrap();
     }
     let files = fixtures::released(FILE);
     let has_newest = files.iter().any(|path| path.ends_with(format!("level-{level}/{FILE}")));
     assert!(has_newest, "level {level} has not recorded {FILE}; run `cargo xtask fixtures`");
     for path in files {
-        let recorded = std::fs::read_to_string(&path).unwrap().lines().map(String::from).collect();
+        let recorded = read_format(&path);
         let folder = path.parent().unwrap().file_name().unwrap().to_str().unwrap();
         let recorded_level = folder.strip_prefix("level-").unwrap().parse().unwrap();
         let mut found = incompatibilities(&recorded, &current);
         found.extend(additions_without_level(&recorded, &current, recorded_level));
-        assert!(found.is_empty(), "{}: {found:#?}\nSee docs/internals/compatibility.md", path.display());
+        assert!(found.is_empty(), "{}: {found:#?}\n{ADVICE}", path.display());
     }
 }
 

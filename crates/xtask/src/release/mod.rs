@@ -93,6 +93,12 @@ fn obstacles(publisher: &Publisher, source: &str, results: &Results, changelog: 
     if !changelog.contains(&format!("\n## {VERSION} (")) {
         obstacles.push(format!("CHANGELOG.md lacks this version; name its first section `{VERSION} (DATE)`"));
     }
+    for level in fs::read_dir("tests/fixtures/formats")? {
+        let marker = level?.path().join("released");
+        if !marker.exists() {
+            obstacles.push(format!("a feature level can still change; commit an empty {}", marker.display()));
+        }
+    }
     if !results::is_commit(source) {
         obstacles.push("the work tree has changes; commit them".into());
     }
