@@ -1,11 +1,13 @@
 //! Makes every gRPC call with every role, in and out of its project. The expectations are written out here and do not
-//! use the table of roles, so that a mistake there fails the test.
+//! use the table of roles, so that a mistake there fails the test. An [ordinary](is_ordinary) call needs no entry.
 
 use super::access::create_user;
 use super::volumes::{create_volumes, grant};
 use super::*;
 use api::tokens::{ADDRESS_HEADER, CALLER_HEADER};
 use prost::Message;
+use schema::calls::Call;
+use schema::roles::Principal;
 use std::collections::BTreeSet;
 use tower::ServiceExt;
 
@@ -214,7 +216,26 @@ fn limit_calls() -> Vec<Case> {
     }
 }
 
-/// Returns all cases, and checks that they cover exactly the calls in the `.proto` files.
+fn principal(caller: &str) -> Principal {
+    match caller {
+        "anonymous" => Principal::Anonymous,
+        "node" => Principal::Node,
+        "root" => Principal::Root,
+        role => Principal::Holder(role.parse().unwrap()),
+    }
+}
+
+/// Returns whether the leader handles the call, and it is open to at most the operators, or for a read the viewers.
+/// The tests of isolation in `cluster` make each of the leader's calls from another project.
+fn is_ordinary(name: &str, call: &Call) -> bool {
+    let admits = |callers: &str| callers.split(' ').any(|caller| call.callers.include(&principal(caller)));
+    let is_read = !call.has_dry_run() && call.routes.iter().all(|route| route.method == "GET");
+    cluster::Service::handles(name)
+        && !admits("anonymous node nbd provisioner")
+        && (is_read || !admits("viewer viewer:lab"))
+}
+
+/// Returns all cases, and checks that they cover the calls in the `.proto` files that are not ordinary.
 fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
     let plain =
         PLAIN_CALLS.iter().flat_map(|(callers, calls)| calls.split(' ').map(|call| (call, *callers, vec![])));
@@ -230,16 +251,15 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
         cases.push((call, Vec::from_iter(unconfined).join(" "), request));
     }
 
-    // The tests of the web server cover the calls that it answers by itself.
-    let defined = BTreeSet::from_iter(
-        schema::calls::all().keys().filter(|call| !call.starts_with("MonitorService/")).cloned(),
-    );
-    let known = BTreeSet::from_iter(cases.iter().map(|(call, ..)| (*call).to_owned()));
-    assert_eq!(
-        Vec::from_iter(defined.symmetric_difference(&known)),
-        [""; 0],
-        "this test must know every call"
-    );
+    let known = BTreeSet::from_iter(cases.iter().map(|(call, ..)| *call));
+    for name in &known {
+        assert!(schema::calls::all().contains_key(*name), "the schema has no call {name}");
+    }
+    for (name, call) in schema::calls::all() {
+        // The tests of the web server cover the calls that it answers by itself.
+        let needs_case = !name.starts_with("MonitorService/") && !is_ordinary(name, call);
+        assert!(!needs_case || known.contains(name.as_str()), "add {name} and its callers to this test");
+    }
 
     cases
 }
@@ -265,17 +285,22 @@ async fn send(channel: &Channel, token: Option<&str>, call: &str, message: &[u8]
     panic!("cannot send {call}");
 }
 
+fn is_denial(status: Option<&tonic::Status>) -> bool {
+    status.and_then(api::error::detail).is_some_and(|detail| (2100..=2102).contains(&detail.code))
+}
+
 async fn walk(caller: &str, channel: &Channel, token: Option<&str>) {
     for (call, callers, request) in all_cases() {
         let status = send(channel, token, call, &request).await;
-        let code = status.as_ref().and_then(api::error::detail).map_or(0, |detail| detail.code);
         let is_expected = callers == "anyone" || callers.split(' ').any(|admitted| admitted == caller);
         let request = String::from_utf8_lossy(&request);
-        assert_eq!(
-            !(2100..=2102).contains(&code),
-            is_expected,
-            "{caller} calls {call} {request:?}: {status:?}"
-        );
+        assert_eq!(!is_denial(status.as_ref()), is_expected, "{caller} calls {call} {request:?}: {status:?}");
+    }
+    for (name, call) in schema::calls::all() {
+        if is_ordinary(name, call) && !call.callers.include(&principal(caller)) {
+            let status = send(channel, token, name, &[]).await;
+            assert!(is_denial(status.as_ref()), "{caller} calls {name}: {status:?}");
+        }
     }
 }
 
