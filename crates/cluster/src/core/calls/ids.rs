@@ -76,7 +76,7 @@ pub(crate) enum ProposalKey {
     UnusedForkPoint(proto::BranchId, proto::Generation),
     /// The start or abort of a consolidation.
     Consolidate(proto::BranchId),
-    /// The completion of a drain or balance job.
+    /// The next step of a job of any type.
     Job(proto::JobId),
     /// The purge of an expired volume from the trash.
     Purge(proto::VolumeId),
