@@ -1,6 +1,8 @@
 //! Where alerts go, and which problems each target has been notified of. metad sends them.
 
 mod commands;
+#[cfg(test)]
+mod tests;
 
 use crate::registry::{Feature, Registry};
 use crate::state::MetaState;

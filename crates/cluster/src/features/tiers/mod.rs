@@ -7,6 +7,8 @@ mod calls;
 mod commands;
 mod lifecycle;
 mod standbys;
+#[cfg(test)]
+mod tests;
 
 use crate::registry::{Feature, Registry};
 use crate::stored::{StartLifecycle, TierMove};

@@ -2,17 +2,17 @@
 
 use crate::MetaState;
 use crate::features::backups;
-use crate::stored::{BackupChange, PoolAssign, TierMove, VolumeMove};
+use crate::stored::BackupChange;
+use crate::testing::World;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     clone_request, commit_request, delete_request, hold_request, marked_snapshot_request, rename_request,
     restore_request, retire_request, row_request, snapshot_request,
 };
-use crate::testing::{MIB, World, drive_of};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, VolumeRef};
 use schema::backups::state::SharedRow;
-use schema::rows::{AgeReset, ColdState, ColdVolume, ListedSnapshot, ListedSnapshots, Placement};
+use schema::rows::{AgeReset, ColdState, ColdVolume, ListedSnapshot, ListedSnapshots};
 use schema::{Any, v1};
 
 /// Writes or deletes an `AgeReset`, if it has this version.
@@ -161,25 +161,5 @@ fn a_restore_makes_a_volume_in_transit_cold_and_fences_its_daemon() {
         assert_eq!(row.value.state(), after);
         assert_eq!(row.version > version, before != after);
         assert!(world.state.is_paused());
-    }
-}
-
-#[test]
-fn a_move_to_a_tier_and_its_rows_take_effect_together_or_not_at_all() {
-    let (mut world, volume, _) = World::with_volume(6, 16 * MIB);
-    let drives = [4, 5, 6].map(drive_of).into();
-    world.admin(PoolAssign { pool: "fast".into(), create: true, drives, ..Default::default() }).unwrap();
-    for (pool, version, refusal) in [
-        ("absent", 0, Some(ErrorCode::NOT_FOUND)),
-        ("fast", 1, Some(ErrorCode::RECORD_CHANGED)),
-        ("fast", 0, None),
-    ] {
-        let mut change = change_of(AgeReset::default().to_row("1"));
-        change.commit.expected.push(v1::ExpectedRow { row: Some(AgeReset::row_id("1")), version });
-        let relocation = VolumeMove { volume, to: Placement::in_pool(pool) };
-        let result = world.admin(TierMove { change, relocation });
-        assert_eq!(result.err().map(|refusal| refusal.code()), refusal);
-        assert_eq!(world.state.volume_move(volume).is_some(), refusal.is_none());
-        assert_eq!(world.state.backups().is_empty(), refusal.is_some());
     }
 }

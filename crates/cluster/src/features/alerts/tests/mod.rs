@@ -1,0 +1,3 @@
+//! Tests of alerts.
+
+mod commands;

@@ -1,0 +1,3 @@
+//! Tests of tiers.
+
+mod moves;
