@@ -8,7 +8,7 @@ mod backups;
 pub mod http;
 
 use crate::features::hosts::examinations::{Examinations, Tests};
-pub use crate::features::volumes::space::{Space, Usage};
+use crate::features::volumes::space::Space;
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
 use platform::locked;
 use proto::NodeId;

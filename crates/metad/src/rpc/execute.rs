@@ -7,11 +7,11 @@ use crate::rpc::backup::Backups;
 use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::provisioning::NbdAddresses;
-use cluster::features::keys::KeyRefusal;
 use cluster::{AdminRefusal, AdminResponse, Inputs, Op, Request, ServiceEvent};
 use prost::Message;
 use prost::bytes::Bytes;
 use schema::calls::{self, Method};
+use schema::refusal::KeyRefusal;
 use tonic::Status;
 
 /// The parts of this metad that the routes of administrative calls use. Clones share their state.

@@ -5,13 +5,11 @@
 
 use crate::core::branches::layouts::LayoutRuns;
 use crate::state::MetaState;
-use proto::pages::{ChunkPage, ChunkRun};
+use proto::pages::{ChunkPage, ChunkRun, PAGE_CHUNKS};
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, MemberState};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-
-pub use proto::pages::PAGE_CHUNKS;
 
 /// An encoded page, with counts that let scans skip it.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -2,7 +2,7 @@
 //!
 //! They keep a branch's row, its chunk pages, the index and the change log consistent.
 
-use crate::core::branches::chunks::{Chunks, PAGE_CHUNKS};
+use crate::core::branches::chunks::Chunks;
 use crate::core::branches::layouts::LayoutRuns;
 use crate::core::hooks::Fact;
 use crate::core::placement::plan::Plan;
@@ -13,7 +13,7 @@ use crate::stored::{Branch, Class, Drive, Phase, Session, Trashed, Volume};
 use arrayvec::ArrayVec;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::{COPIES_DEFAULT, MEMBERS_MAX};
-use proto::pages::ChunkRun;
+use proto::pages::{ChunkRun, PAGE_CHUNKS};
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Geometry, Incarnation, Level, Member,
     MemberState, NodeId, ProcessNumber, ReplicaLocation, VolumeId,

@@ -1,9 +1,9 @@
 //! Advances the clocks with each command.
 
-use crate::core::clock::JUMP_MIN_MS;
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;
 use crate::stored::Tick;
+use schema::backups::guard::JUMP_MIN_MS;
 use schema::event::EventKind;
 use schema::rows::Timeline;
 

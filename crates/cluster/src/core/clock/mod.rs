@@ -13,7 +13,7 @@ mod tests;
 use crate::registry::Registry;
 use crate::stored::{ClusterClock, Tick};
 use proto::limits::JUMP_HOLD_MS;
-pub use schema::backups::guard::{JUMP_MIN_MS, is_in_future};
+use schema::backups::guard::JUMP_MIN_MS;
 
 pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<Tick>();

@@ -9,10 +9,9 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
 use crate::stored::EventLog;
 use schema::access::AccessEvent;
+use schema::event::EventKind;
 use schema::rows::NewEvent;
 use schema::v1;
-
-pub use schema::event::{EventKind, cause_text};
 
 /// The number of events retained.
 pub const EVENTS_MAX: usize = 10_000;

@@ -4,7 +4,7 @@ use proto::limits::{
     CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX, VOLUME_SIZE_MIN,
     VOLUME_SIZE_STEP,
 };
-pub use proto::names::NameError;
+use proto::names::NameError;
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
 

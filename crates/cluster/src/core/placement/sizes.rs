@@ -2,13 +2,12 @@
 
 use crate::core::commands::total;
 use crate::core::leader::Core;
-use crate::core::placement::pools::PoolRefusal;
 use crate::state::MetaState;
 use crate::stored::VolumeMove;
 use crate::stored::move_job::MoveKind;
 use proto::protobuf::Sorted;
 use proto::{BranchId, DriveId, VolumeId};
-use schema::refusal::AdminRefusal;
+use schema::refusal::{AdminRefusal, PoolRefusal};
 use schema::rows::Placement;
 use schema::v1::FailureDomain;
 use std::collections::{BTreeMap, BTreeSet};

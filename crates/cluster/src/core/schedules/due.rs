@@ -5,12 +5,12 @@
 
 use super::RunKey;
 use super::action::WHOLE_CLUSTER;
-use crate::core::clock::is_in_future;
 use crate::state::MetaState;
 use crate::stored::ScheduleRun;
 use proto::VolumeId;
 use proto::checksum::xxh3;
 use schedule::jitter;
+use schema::backups::guard::is_in_future;
 use schema::rows::ScheduleRow;
 use std::collections::BTreeMap;
 

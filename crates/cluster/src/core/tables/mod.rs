@@ -6,9 +6,9 @@ pub mod changelog;
 pub mod index;
 mod persist;
 
-use crate::core::branches::chunks::PAGE_CHUNKS;
 use proto::ChunkIndex;
 use proto::compat::{FeatureLevel, SUPPORTED};
+use proto::pages::PAGE_CHUNKS;
 use schema::strict::Unreadable;
 
 /// The stored rows cannot be loaded, because the database is corrupt or was written by a newer metad.

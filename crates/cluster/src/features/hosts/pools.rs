@@ -3,7 +3,6 @@
 use super::Leader;
 use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
-use crate::core::placement::pools::PoolRefusal;
 use crate::core::placement::pools::rules::Placements;
 use crate::features::projects;
 use crate::registry::{Context, Registry, View};
@@ -12,6 +11,7 @@ use crate::stored::{DriveMediaSet, PoolAssign, PoolDelete};
 use errors::health_codes;
 use proto::text::{abbreviate, count as counted};
 use proto::{DriveId, SortedSet};
+use schema::refusal::PoolRefusal;
 use schema::rows::TierConfig;
 use schema::rpc;
 use schema::tiers::Tier;

@@ -19,8 +19,6 @@ pub use commands::{
     inherits_plaintext, key_of, key_of_volume, key_views, keys_to_read, missing_keys_check, needing,
     wrapped_keys,
 };
-pub use schema::event::KeyEvent;
-pub use schema::refusal::KeyRefusal;
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Feature, Registry};

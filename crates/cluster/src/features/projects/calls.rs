@@ -1,9 +1,9 @@
 //! The handlers of the calls in `projects.proto`.
 
+use super::Leader;
 use super::privileges::{changes_limits, default_class, sets_window};
 use super::resolve::{class_named, class_of, definition_views, project, property_views, volumes_of_project};
 use super::rows::property_edits;
-use super::{CatalogRefusal, Edits, Leader, Property, is_required, property};
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
@@ -13,6 +13,8 @@ use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{DefinitionDelete, DefinitionSet};
 use proto::VolumeId;
+use schema::catalog::{CatalogRefusal, is_required, property};
+use schema::properties::{Edits, Property};
 use schema::roles::privileges::SET_LIMITS;
 use schema::rows::Owner;
 use schema::v1::WriteMode;

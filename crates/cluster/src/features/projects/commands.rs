@@ -1,7 +1,6 @@
 //! The commands in `state.proto`, and the functions through which other commands keep the catalog consistent.
 
 use super::encryption::{check_all_encrypted, check_encrypted, is_fully_encrypted};
-use super::property::{self, describe};
 use super::quota::{Demand, check_demand};
 use super::resolve::{
     catalog_entry, check_references, class_named, layers, limits, project, volumes_of_class,
@@ -9,12 +8,10 @@ use super::resolve::{
 };
 use super::rows::{edits_of, level_of};
 use super::windows::check_windows_without;
-use super::{CatalogEvent, CatalogRefusal, Edits, Properties, Property, Value};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_copies, check_labels, check_name};
 use crate::core::tables::changelog::Change;
-use crate::features::keys::KeyRefusal;
 use crate::features::{access, volumes};
 use crate::registry::View;
 use crate::state::MetaState;
@@ -25,9 +22,11 @@ use crate::stored::{
 use proto::VolumeId;
 use proto::compat::FeatureLevel;
 use proto::names::project_of;
-use schema::catalog::is_required;
+use schema::catalog::property::{self, describe};
+use schema::catalog::{CatalogEvent, CatalogRefusal, is_required};
 use schema::event::EventKind;
-use schema::refusal::AdminRefusal;
+use schema::properties::{Edits, Properties, Property, Value};
+use schema::refusal::{AdminRefusal, KeyRefusal};
 use schema::rows::{Definition, Owner, Placement};
 use schema::v1::WriteMode;
 

@@ -1,13 +1,13 @@
 //! The property `encryption`: which new volumes are encrypted, and what a project that requires encryption refuses.
 
 use super::resolve::{layers, volumes_of_project};
-use super::{Property, Source};
 use crate::features::keys;
-use crate::features::keys::KeyRefusal;
 use crate::state::MetaState;
 use proto::VolumeId;
 use proto::text::abbreviate;
-use schema::catalog::{Layers, OFF};
+use schema::catalog::{Layers, OFF, Source};
+use schema::properties::Property;
+use schema::refusal::KeyRefusal;
 
 /// Decides whether the new volume `name` is encrypted, and returns the origin of that decision if it is. `source` is
 /// the volume that it clones.

@@ -43,8 +43,6 @@ pub use resolve::{
 pub(crate) use resolve::{layers, layers_of};
 pub(crate) use rows::level_of;
 pub use rows::property_edits;
-pub use schema::catalog::{CatalogEvent, CatalogRefusal, Config, Source, is_required, property};
-pub use schema::properties::{Edits, Properties, Property, Value};
 pub(crate) use windows::{check_window_after, check_window_as};
 
 use crate::core::hooks::{Fact, Hooks};
@@ -56,6 +54,8 @@ use crate::stored::{Class, DefinitionDelete, DefinitionSet, VolumeConfig, Volume
 use expiry::ExpiryTimer;
 use proto::keys::WrappedKey;
 use proto::{Geometry, Time, VolumeId};
+use schema::catalog::Config;
+use schema::properties::Property;
 use schema::rows::{Definition, Placement};
 use schema::table::Table;
 

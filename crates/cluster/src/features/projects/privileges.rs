@@ -1,8 +1,9 @@
 //! Recognizes the edits of properties that need more than the role for their call.
 
 use super::resolve::{class_named, project};
-use super::{Edits, Property, is_required};
 use crate::state::MetaState;
+use schema::catalog::is_required;
+use schema::properties::{Edits, Property};
 
 /// Returns whether the edits can change a rewind window. Shortening one drops history, and so needs a fresh login.
 pub(crate) fn sets_window(edits: &Edits) -> bool {

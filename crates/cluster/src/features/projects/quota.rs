@@ -5,14 +5,14 @@
 
 use super::encryption::{check_encrypted, is_fully_encrypted};
 use super::resolve::{layers, layers_of, own_properties, project, volumes_of_project};
-use super::{CatalogRefusal, Property};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::snapshots;
 use crate::state::MetaState;
 use crate::stored::VolumeCreate;
 use proto::names::project_of;
 use proto::{ScheduleId, VolumeId};
-use schema::catalog::Layers;
+use schema::catalog::{CatalogRefusal, Layers};
+use schema::properties::Property;
 use schema::refusal::AdminRefusal;
 use schema::rows::Owner;
 use schema::v1::HoldKind;

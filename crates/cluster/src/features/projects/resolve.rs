@@ -1,11 +1,9 @@
 //! The settings of a new volume, and the read-only views of the catalog. [`Layers`] has the rules of inheritance.
 
+use super::Resolved;
 use super::encryption::resolve_encryption;
 use super::media::{check_media, pool_for};
-use super::property::PRESETS;
-use super::{CatalogRefusal, Properties, Property, Resolved, Value};
 use crate::core::commands::validate::{check_copies, check_labels};
-use crate::features::keys::KeyRefusal;
 use crate::features::snapshots::policy::policy_names;
 use crate::features::{keys, snapshots};
 use crate::state::MetaState;
@@ -15,9 +13,10 @@ use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
 use proto::{NodeId, SortedSet, Span, VolumeId};
-use schema::catalog::{Config, Layers, OFF, ON, Source};
-use schema::properties::Inheritance;
-use schema::refusal::AdminRefusal;
+use schema::catalog::property::PRESETS;
+use schema::catalog::{CatalogRefusal, Config, Layers, OFF, ON, Source};
+use schema::properties::{Edits, Inheritance, Properties, Property, Value};
+use schema::refusal::{AdminRefusal, KeyRefusal};
 use schema::rows::{Definition, Owner, Placement};
 use schema::v1::{self, FailureDomain};
 use std::borrow::Cow;
@@ -250,7 +249,7 @@ pub(super) fn placement_with(
 }
 
 /// Fails unless the class, the pool and the policy that `edits` name exist.
-pub(super) fn check_references(state: &MetaState, edits: &super::Edits) -> Result<(), AdminRefusal> {
+pub(super) fn check_references(state: &MetaState, edits: &Edits) -> Result<(), AdminRefusal> {
     let named = |property| edits.get(&property)?.as_ref()?.name();
     if let Some(name) = named(Property::Class).filter(|name| class_named(state, name).is_none()) {
         return Err(CatalogRefusal::NotFound { owner: Owner::Class, name: name.into() }.into());

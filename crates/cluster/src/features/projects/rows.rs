@@ -1,10 +1,11 @@
 //! The methods of this feature's tables, and of the messages in `state.proto`.
 
-use super::{Edits, Properties, Property, Source, Tables, Value, property};
+use super::Tables;
 use crate::stored::{InitialValue, PropertyEdit, VolumeConfig};
 use proto::compat::FeatureLevel;
 use proto::names::project_of;
-use schema::catalog::Layers;
+use schema::catalog::{Layers, Source, property};
+use schema::properties::{Edits, Properties, Property, Value};
 use schema::rows::{Definition, Owner};
 use schema::table::Table;
 use std::borrow::Cow;

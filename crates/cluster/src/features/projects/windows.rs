@@ -3,7 +3,6 @@
 //! Only a command that names the property `rewind` may drop history, because clients confirm only those. The leader
 //! makes these checks before it proposes a command.
 
-use super::Property;
 use super::resolve::{check_references, layers, own_properties};
 use super::rows::edits_of;
 use crate::core::calls::call::Result;
@@ -11,6 +10,7 @@ use crate::features::rewind::check_window;
 use crate::state::MetaState;
 use crate::stored::VolumeSet;
 use proto::VolumeId;
+use schema::properties::Property;
 use schema::rows::Owner;
 
 /// Checks the window that the volume would have under `name`, which may be in another project.

@@ -1,7 +1,6 @@
 //! The commands in `state.proto`, and the functions through which other commands keep the rows consistent.
 
 use super::rows::HOST_MAX;
-use super::{ProvisioningEvent, ProvisioningRefusal};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
@@ -14,9 +13,9 @@ use crate::stored::{
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::limits::NAME_MAX;
 use proto::{BranchId, LogIndex, NodeId, VolumeId};
-use schema::event::EventKind;
+use schema::event::{EventKind, ProvisioningEvent};
 use schema::properties::{Property, Value};
-use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::refusal::{AdminRefusal, ObjectKind, ProvisioningRefusal};
 
 fn split_ticket(export: &str) -> Option<(&str, u64)> {
     let (name, ticket) = export.split_once(':')?;

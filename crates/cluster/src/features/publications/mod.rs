@@ -29,8 +29,6 @@ pub(crate) use commands::{
     admit_target, check_unpublished, excluding_host, finish_retirement, forget_usage, resolve_ticket,
 };
 pub use commands::{publication, retired_name};
-pub use schema::event::ProvisioningEvent;
-pub use schema::refusal::ProvisioningRefusal;
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Feature, Registry};

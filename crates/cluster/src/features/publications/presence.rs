@@ -7,12 +7,11 @@ use super::commands::publication;
 use super::rows::HOST_MAX;
 use crate::core::calls::call::Call;
 use crate::core::calls::ids::Identity;
-use crate::features::publications::ProvisioningRefusal;
 use crate::registry::Context;
 use crate::state::MetaState;
 use proto::control::SessionState;
 use proto::{Span, Time, VolumeId};
-use schema::refusal::AdminRefusal;
+use schema::refusal::{AdminRefusal, ProvisioningRefusal};
 use std::collections::BTreeMap;
 
 /// How long a host must be silent. That is six reports, and enough time to find a new leader.

@@ -7,10 +7,8 @@
 //! - Points with the same `group` are from one instant, in each minute that they share.
 //! - Recording and expiry log no events, and no quota counts points.
 
-pub use crate::core::branches::seal::commands::GROUP_MAX;
-
 use super::View;
-use crate::core::branches::seal::commands::SnapshotOwner;
+use crate::core::branches::seal::commands::{GROUP_MAX, SnapshotOwner};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::features::{projects, volumes};

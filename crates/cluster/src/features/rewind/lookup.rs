@@ -1,9 +1,8 @@
 //! Finds the points of a minute, and the histories that occupy a drive.
 
 use super::View;
-use super::commands::{
-    GROUP_MAX, are_one_instant, droppable_history, history, rewind_group, rewind_window_ms,
-};
+use super::commands::{are_one_instant, droppable_history, history, rewind_group, rewind_window_ms};
+use crate::core::branches::seal::commands::GROUP_MAX;
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure};

@@ -13,11 +13,11 @@
 //! - Recording never takes a volume from a guest.
 
 use super::commands::{
-    GROUP_MAX, POINTS_PER_COMMAND, SEALED_WITHIN_MS, droppable_history, last_minute, rewind_group,
-    rewind_window_ms,
+    POINTS_PER_COMMAND, SEALED_WITHIN_MS, droppable_history, last_minute, rewind_group, rewind_window_ms,
 };
 use super::idle::{IdlePoll, Verdict};
 use super::{Leader, View};
+use crate::core::branches::seal::commands::GROUP_MAX;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::core::schedules::action::{Action, Run, Slot, WHOLE_CLUSTER};

@@ -11,7 +11,6 @@ use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size, check_volume_name};
 use crate::core::placement::plan::Plan;
-use crate::core::placement::pools::PoolRefusal;
 use crate::core::sessions::in_use::Part;
 use crate::features::{projects, rewind};
 use crate::registry::{Context, Registry, View};
@@ -19,6 +18,7 @@ use crate::stored::{Class, Flatten, Migrate, VolumeRename, VolumeResize, VolumeS
 use errors::{ErrorCode, Failure};
 use proto::control::WatchUpdate;
 use proto::{Geometry, NodeId};
+use schema::refusal::PoolRefusal;
 use schema::roles::Callers;
 use schema::roles::privileges::{ERASE, FORCE, Privilege};
 use schema::{rpc, v1};

@@ -1,13 +1,14 @@
 //! Reads the settings of a volume from a request, and checks that the caller may choose them.
 
 use crate::core::calls::call::{Call, Result};
-use crate::features::projects::{Config, Property, Value};
 use crate::features::{projects, rewind};
 use crate::state::MetaState;
 use crate::stored::{Class, ClassChange, VolumeSet};
 use proto::VolumeId;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX};
 use proto::names::project_of;
+use schema::catalog::Config;
+use schema::properties::{Property, Value};
 use schema::refusal::AdminRefusal;
 use schema::roles::Callers;
 use schema::roles::privileges::{ERASE, Privilege, SET_LIMITS};

@@ -1,6 +1,6 @@
 //! Adds the nodes' measurements to the leader's list of pools.
 
-use crate::monitoring::Usage;
+use crate::features::volumes::space::Usage;
 use crate::rpc::execute::ClusterRpc;
 use api::v1;
 use schema::rpc;

@@ -3,6 +3,7 @@
 //! The nodes' reports count a volume together with its snapshots, so they only select the candidates. An exact
 //! measurement of the volume's current contents decides.
 
+use super::space::Space;
 use crate::rpc::members::Members;
 use cluster::MetaState;
 use cluster::features::projects::growth_ceiling;
@@ -37,7 +38,7 @@ fn is_full(bytes: u64, size: u64) -> bool {
     bytes >= size / 100 * FULL_PERCENT
 }
 
-fn candidates(state: &MetaState, space: &crate::monitoring::Space) -> Vec<Candidate> {
+fn candidates(state: &MetaState, space: &Space) -> Vec<Candidate> {
     let candidate = |(volume, row): (&VolumeId, &Volume)| {
         let ceiling =
             growth_ceiling(state, *volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;

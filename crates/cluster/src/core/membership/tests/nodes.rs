@@ -3,7 +3,6 @@
 //! Each test applies commands to a [`World`] and checks the exact response, also for duplicate and delayed
 //! commands.
 
-use crate::core::commands::event::EventKind;
 use crate::features::access;
 use crate::stored::{
     DriveAdd, DriveDown, DriveMounted, DriveRemove, DriveRetire, DriveUp, EnrolledMetad, JobStarted, NodeAdd,
@@ -16,6 +15,7 @@ use errors::ErrorCode;
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse};
 use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber, PublicKeyId};
+use schema::event::EventKind;
 use schema::refusal::ObjectKind;
 use schema::rows::DownCause;
 

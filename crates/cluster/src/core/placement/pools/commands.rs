@@ -1,6 +1,5 @@
 //! The commands for pools and placements, and the functions through which other commands keep the rows consistent.
 
-use super::{PoolEvent, PoolRefusal};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
@@ -13,9 +12,9 @@ use crate::stored::{
 };
 use proto::text::text_if;
 use proto::{BranchId, DriveId, VolumeId};
-use schema::event::EventKind;
+use schema::event::{EventKind, PoolEvent};
 use schema::placement::DEFAULT_POOL;
-use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::refusal::{AdminRefusal, ObjectKind, PoolRefusal};
 use schema::rows::Placement;
 use schema::v1::{JobState, Media};
 use std::collections::{BTreeMap, BTreeSet};

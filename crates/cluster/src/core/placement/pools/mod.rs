@@ -15,10 +15,6 @@ mod commands;
 pub mod rules;
 pub mod speed;
 
-pub use schema::event::PoolEvent;
-pub use schema::placement::DEFAULT_POOL;
-pub use schema::refusal::PoolRefusal;
-
 use crate::registry::Registry;
 use crate::stored::{DriveAdd, DriveMediaSet, DriveSlowSet, PoolAssign, PoolDelete, VolumeMove};
 

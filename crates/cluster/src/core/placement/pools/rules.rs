@@ -1,6 +1,5 @@
 //! Queries: which drives a placement allows, and which replicas violate theirs.
 
-use super::PoolRefusal;
 use crate::core::branches::layouts::Layout;
 use crate::core::commands::total;
 use crate::core::commands::validate::check_name;
@@ -11,7 +10,7 @@ use crate::stored::move_job::MoveKind;
 use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};
 use schema::placement::DEFAULT_POOL;
-use schema::refusal::AdminRefusal;
+use schema::refusal::{AdminRefusal, PoolRefusal};
 use schema::rows::Placement;
 use schema::v1::{self, FailureDomain, Media};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,5 @@
 //! `recovery accept-stale`, which makes a stale replica in-sync after all in-sync replicas are lost.
 
-use crate::core::commands::event::EventKind;
 use crate::stored::{DetachParent, Flatten, NodeRemove, StaleAccept, VolumeCreate};
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::*;
@@ -9,6 +8,7 @@ use errors::ErrorCode;
 use proto::MemberState::{self, InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
 use proto::{BranchId, ChunkIndex, NodeId, ProcessNumber, SnapshotId, Span, VolumeId};
+use schema::event::EventKind;
 use schema::{rpc, v1};
 
 fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {

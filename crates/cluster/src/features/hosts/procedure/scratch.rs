@@ -6,7 +6,7 @@
 use super::Procedure;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::features::backups::set_hold;
-use crate::features::projects::{self, Config};
+use crate::features::projects;
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Class, Hold, ProcedureJob, ProcedureProgress, ScratchCreate};
@@ -14,6 +14,7 @@ use proto::compat::FeatureLevel;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, DRILL_VOLUME_SIZE};
 use proto::{Geometry, NodeId, VolumeId};
 use schema::Any;
+use schema::catalog::Config;
 use schema::refusal::AdminRefusal;
 use schema::rows::Owner;
 use schema::v1::{self, HoldKind};

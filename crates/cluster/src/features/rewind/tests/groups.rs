@@ -1,6 +1,6 @@
 //! Rewinding and cloning all disks of a guest with one call.
 
-use crate::features::keys::{self, KeyRefusal};
+use crate::features::keys;
 use crate::testing::fleet::{Fleet, user};
 use crate::testing::message_of;
 use crate::{AdminRefusal, AdminResponse, Request};
@@ -8,6 +8,7 @@ use errors::ErrorCode;
 use proto::Span;
 use proto::keys::{DataKeyId, WrappedKey};
 use schedule::calendar::MINUTE;
+use schema::refusal::KeyRefusal;
 use schema::roles::Role;
 use schema::rows::Owner;
 use schema::{rpc, v1};

@@ -26,7 +26,9 @@ use crate::stored::{
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, ScheduleId, VolumeId};
 use schedule::{Moment, Retention, Schedule};
+use schema::catalog::CatalogRefusal;
 use schema::event::EventKind;
+use schema::properties::Property;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::ScheduleRow;
 use schema::snapshots::Limit;
@@ -172,10 +174,10 @@ impl Apply for PolicyReplace {
             let taken = managed.filter(|s| s.policy.is_some_and(|origin| origin.schedule == id)).count();
             needs -= max_snapshots(require_policy(state, id)?).saturating_sub(taken as u64);
         }
-        if let Some((limit, source)) = state.layers_of(volume).number(projects::Property::MaxSnapshots)
+        if let Some((limit, source)) = state.layers_of(volume).number(Property::MaxSnapshots)
             && needs > limit
         {
-            return Err(projects::CatalogRefusal::TooManySnapshots { name, needs, limit, source }.into());
+            return Err(CatalogRefusal::TooManySnapshots { name, needs, limit, source }.into());
         }
         if let Some(Quota { max, manual_only: false }) = quota(state, volume)
             && needs > u64::from(max)

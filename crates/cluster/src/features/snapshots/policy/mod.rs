@@ -7,7 +7,6 @@ pub(super) mod calls;
 pub mod commands;
 
 use super::Leader;
-use crate::core::clock::is_in_future;
 use crate::core::commands::op::Op;
 use crate::core::schedules::action::{Action, Run, Slot};
 use crate::core::schedules::due::{Due, due, overdue};
@@ -18,6 +17,7 @@ use commands::{max_snapshots, policies_of, policy_row, policy_volumes, scheduled
 use errors::health_codes;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, ScheduleId, SnapshotId, Span, VolumeId};
+use schema::backups::guard::is_in_future;
 use schema::refusal::ObjectKind;
 use schema::rows::{Fill, ScheduleRow};
 use schema::v1::{self, Health, HealthCheck};

@@ -18,7 +18,7 @@ use crate::core::commands::op::Op;
 use crate::core::commands::validate::{check_copies, check_size};
 use crate::core::placement::plan::Plan;
 use crate::core::placement::pools::speed::Destination;
-use crate::features::projects::{self, Config};
+use crate::features::projects;
 use crate::features::rewind::{find_points, find_source};
 use crate::features::volumes::clone::commands::{check_rollback, hidden_name};
 use crate::registry::Context;
@@ -29,6 +29,7 @@ use crate::stored::{
 use proto::{
     BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, SnapshotId, Span, Time, VolumeId,
 };
+use schema::catalog::Config;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::{SnapshotName, SnapshotPurpose};
 use std::collections::{BTreeMap, VecDeque};

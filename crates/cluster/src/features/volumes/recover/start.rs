@@ -9,7 +9,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
 use crate::features::backups::context::BackupContext;
 use crate::features::backups::jobs::plan_restore;
-use crate::features::projects::{self, Config};
+use crate::features::projects;
 use crate::features::volumes::Leader;
 use crate::features::volumes::clone::plan_like;
 use crate::registry::{Context, View};
@@ -21,6 +21,7 @@ use crate::stored::{
 use proto::compat::FeatureLevel;
 use proto::{Geometry, JobId, SnapshotId};
 use schema::Any;
+use schema::catalog::Config;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::roles::privileges::COPY_OUT;
 use schema::rows::JobRow;
