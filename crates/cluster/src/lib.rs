@@ -18,9 +18,12 @@
 //!
 //! 1. [`state`] applies the commands, and [`service`] is the leader's event loop.
 //! 2. [`crate::core`] has the mechanisms that all features share. `core/sessions/session.rs` has the rules on which
-//!    consistency depends.
+//!    consistency depends. `core/jobs/` has the one table of jobs, and `core/schedules/` the one scheduler.
 //! 3. [`features`] has a folder for each feature, with its tables, its commands, the leader's decisions and its tests.
 //! 4. `registry.rs` has the interface of a feature, and `dispatcher.rs` takes an administrative call to its handler.
+//! 5. [`stored`] has the rows and the commands, which are generated from the `state.proto` of each folder.
+//!
+//! `CONTRIBUTING.md` shows how to add a call, a table, a job or a schedule.
 //!
 //! # Invariants
 //!

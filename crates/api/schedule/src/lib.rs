@@ -1,6 +1,6 @@
 //! Schedules and retention rules.
 //!
-//! A [`Schedule`] determines when a snapshot is due, and a [`Retention`] determines which snapshots to keep.
+//! A [`Schedule`] determines when recurring work is due, and a [`Retention`] which snapshots or backups to keep.
 //! All times are Unix milliseconds. The days and months of a retention are those of UTC.
 //!
 //! The crate never reads a clock. metad's replicated state machine applies retentions with times from the Raft log,

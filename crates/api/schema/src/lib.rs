@@ -15,7 +15,8 @@
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors |
 //!
-//! The files in `proto/rows/` define the [`rows`] of the metadata that programs other than metad read.
+//! The files in `proto/rows/` define the [`rows`] of the metadata that programs other than metad read. Rules that
+//! several programs must agree on are here too, such as the [`roles`], the [`properties`] and those of [`backups`].
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
