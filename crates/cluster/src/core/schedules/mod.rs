@@ -65,7 +65,7 @@ impl MetaState {
             ScheduleId(self.header.last_schedule)
         });
         self.schedules.insert(id, row);
-        self.record_change(Change::Policies);
+        self.record_change(Change::Schedules);
         id
     }
 
@@ -73,7 +73,7 @@ impl MetaState {
     pub(crate) fn remove_schedule(&mut self, id: ScheduleId) {
         self.schedule_runs.retain(|(_, schedule), _| *schedule != id);
         self.schedules.remove(&id);
-        self.record_change(Change::Policies);
+        self.record_change(Change::Schedules);
     }
 
     /// Makes the slots after `at` (Unix ms) due for an existing volume or for [`WHOLE_CLUSTER`]. Does nothing if the
@@ -87,14 +87,14 @@ impl MetaState {
             previous_slot_ms: at,
         };
         self.schedule_runs.entry((volume, id)).or_insert(run);
-        self.record_change(Change::Policies);
+        self.record_change(Change::Schedules);
     }
 
     /// Detaches a schedule, and returns whether it was attached.
     pub(crate) fn detach_schedule(&mut self, id: ScheduleId, volume: VolumeId) -> bool {
         let was_attached = self.schedule_runs.remove(&(volume, id)).is_some();
         if was_attached {
-            self.record_change(Change::Policies);
+            self.record_change(Change::Schedules);
         }
         was_attached
     }
@@ -126,14 +126,14 @@ impl MetaState {
         let run = self.schedule_runs.get_mut(&(volume, id)).expect("the caller has checked the slot");
         run.previous_slot_ms = run.last_slot_ms;
         run.last_slot_ms = slot_ms;
-        self.record_change(Change::Policies);
+        self.record_change(Change::Schedules);
     }
 
     /// Makes a claimed slot due again, because its work was aborted.
     pub(crate) fn release_slot(&mut self, volume: VolumeId, origin: RunOrigin) {
         if let Some(run) = self.run_of(volume, origin).filter(|run| run.last_slot_ms == origin.slot_ms) {
             run.last_slot_ms = run.previous_slot_ms;
-            self.record_change(Change::Policies);
+            self.record_change(Change::Schedules);
         }
     }
 

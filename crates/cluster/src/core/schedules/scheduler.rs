@@ -130,7 +130,7 @@ impl Scheduler {
 
     fn notice_changes(&mut self, state: &MetaState) {
         let seen = std::mem::replace(&mut self.seen, state.applied());
-        let is_relevant = |change: &Change| matches!(change, Change::Policies);
+        let is_relevant = |change: &Change| matches!(change, Change::Schedules);
         if seen != state.applied() && state.changes_after(seen).is_none_or(|mut all| all.any(is_relevant)) {
             self.checked_ms = Range::default();
         }

@@ -36,7 +36,7 @@ impl MetaState {
             Some(hold) => self.holds.insert(volume, hold),
             None => self.holds.remove(&volume),
         };
-        self.record_change(Change::Policies);
+        self.record_change(Change::Schedules);
     }
 
     /// Refuses a volume that is held.

@@ -482,7 +482,7 @@ fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
             Change::Job(branch) => drop(set.jobs.insert(*branch)),
             Change::Settings => set.settings = true,
             Change::Limits => set.limits = true,
-            Change::Branch(_) | Change::Policies => {}
+            Change::Branch(_) | Change::Schedules => {}
         }
     }
     Some(set)

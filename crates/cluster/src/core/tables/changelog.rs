@@ -37,7 +37,7 @@ pub enum Change {
     /// A setting of the cluster has changed.
     Settings,
     /// A schedule was changed, attached, detached or run, or a hold has changed.
-    Policies,
+    Schedules,
     /// The limits on the I/O of some volume may have changed.
     Limits,
 }
