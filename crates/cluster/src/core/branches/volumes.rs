@@ -78,17 +78,19 @@ impl MetaState {
 
     /// Removes the rows that belong to a removed volume, except for its snapshots and branches.
     pub(crate) fn forget_volume(&mut self, at: u64, id: VolumeId) {
+        self.forget_runs(id);
         self.holds.remove(&id);
         self.announce(Fact::VolumeErased(id));
         self.forget_placement(at, id);
         self.forget_usage(id);
     }
 
-    /// Erases the branches of a removed volume that has no snapshots left. `head` is the branch that it pointed at.
+    /// Erases the snapshots and branches of a removed volume. `head` is the branch that it pointed at.
     pub(crate) fn erase_branches(&mut self, id: VolumeId, head: BranchId) {
         // Newest first, because a fork must be erased before its parent.
         let branches = Vec::from_iter(self.branches_of(id).rev());
         for branch in &branches {
+            self.forget_snapshots(*branch);
             self.frozen.remove(branch);
         }
         self.remove_branch(head);

@@ -163,12 +163,8 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
     if let Some(seal) = state.branches[&branch].sealing {
         state.apply_seal_abort(at, branch, seal.generation);
     }
-    state.forget_runs(id);
     snapshots::forget_policies(state, id);
     state.forget_volume(at, id);
-    for b in Vec::from_iter(state.branches_of(id).rev()) {
-        state.forget_snapshots(b);
-    }
     state.erase_branches(id, branch);
     keys::log_key_destroyed(state, at, key, name);
 }
