@@ -203,7 +203,10 @@ impl BackupChange {
             return Err(malformed("a row or a task may have 256 KiB, and a commit 1 MiB"));
         }
 
-        let mut texts = holds.iter().map(|hold| &hold.reason).chain(event.iter().map(|event| &event.text));
+        let mut texts = holds
+            .iter()
+            .flat_map(|hold| hold.imported_snapshot.iter().chain([&hold.reason]))
+            .chain(event.iter().map(|event| &event.text));
         if texts.any(|text| text.len() > NewEvent::TEXT_MAX || text.chars().any(char::is_control)) {
             return Err(malformed("the text of a hold or an event must be one line of at most 1,000 bytes"));
         }
