@@ -7505,6 +7505,9 @@ pub struct DeleteVolumeRequest {
     /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
     #[prost(bool, tag = "7")]
     pub as_holder: bool,
+    /// If set, the call is refused unless the name still belongs to the volume with this id.
+    #[prost(uint64, optional, tag = "8")]
+    pub expected_id: ::core::option::Option<u64>,
 }
 impl ::prost::Name for DeleteVolumeRequest {
     const NAME: &'static str = "DeleteVolumeRequest";

@@ -336,6 +336,7 @@ pub async fn erase_created(job: &Job, name: &str) -> Result<bool> {
         force: volume.hold.map(|_| format!("job {} has ended", job.id())).unwrap_or_default(),
         // In the trash, the incomplete data would keep its space.
         now: true,
+        expected_id: Some(volume.id),
         ..deletion(name)
     };
     Ok(job.daemon.control.call(request, Rpc::delete_volume).await.map(|_| true)?)

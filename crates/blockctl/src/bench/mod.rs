@@ -84,14 +84,14 @@ impl Bench {
         let size = exact_size(request.size);
         let change = context.change(&format!("create, measure and delete a scratch volume of {size}"))?;
         interrupt::defer();
-        if runtime.block_on(change.send(request, Rpc::create_volume))?.is_none() {
+        let Some(created) = runtime.block_on(change.send(request, Rpc::create_volume))? else {
             return Ok(change.preview());
-        }
+        };
 
         let scratch = Scratch { runtime, control: context.control()?, name, node };
         let measured = scratch.measure(self.secs);
         let name = &scratch.name;
-        let deleted = scratch.delete();
+        let deleted = scratch.delete(created.id);
         match (measured, deleted) {
             (Ok(report), Ok(())) => Ok(report.output(&self.require)),
             (Err(error), Ok(())) => Err(error.cause(format!("the scratch volume {name} was deleted"))),
@@ -183,13 +183,14 @@ impl Scratch {
     }
 
     /// Deletes the volume once the I/O thread has closed it, or by force if a request hangs.
-    fn delete(&self) -> Result<()> {
+    fn delete(&self, id: u64) -> Result<()> {
         self.runtime.block_on(async {
             let detached = volume::wait_for(&self.control, &self.name, v1::WaitFor::Detached, DETACH_TIMEOUT)
                 .await
                 .is_ok();
             let request = v1::DeleteVolumeRequest {
                 name: self.name.clone(),
+                expected_id: Some(id),
                 force: if detached { String::new() } else { "its benchmark has ended".into() },
                 request_id: request_id(),
                 with_snapshots: true,

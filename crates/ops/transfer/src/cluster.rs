@@ -152,9 +152,10 @@ impl Cluster {
     }
 
     /// Deletes the volume that a failed import has created, and adds the outcome to the import's `error`.
-    pub(crate) fn delete_incomplete(&self, volume: &str, error: Failure) -> Failure {
+    pub(crate) fn delete_incomplete(&self, volume: &str, id: u64, error: Failure) -> Failure {
         let request = v1::DeleteVolumeRequest {
             name: volume.into(),
+            expected_id: Some(id),
             force: "its import failed".into(),
             request_id: request_id(),
             with_snapshots: true,

@@ -33,13 +33,14 @@ pub fn create<T>(
     let request = v1::CreateVolumeRequest { name: temporary.clone(), request_id: request_id(), ..request };
     interrupt::defer();
     // If this fails, nothing must be deleted: the name may belong to an import that is still running.
-    cluster.call(request, Rpc::create_volume).map_err(|error| match error.code {
+    let created = cluster.call(request, Rpc::create_volume).map_err(|error| match error.code {
         ErrorCode::NAME_IN_USE => error
             .cause("another import is running, or was killed")
             .fix(format!("if none is running: blockctl volume delete {temporary} --with-snapshots")),
         _ => error,
     })?;
-    let filled = fill(&temporary).map_err(|error| cluster.delete_incomplete(&temporary, error))?;
+    let filled =
+        fill(&temporary).map_err(|error| cluster.delete_incomplete(&temporary, created.id, error))?;
     rename(cluster, &temporary, &name).map_err(|error| {
         Failure::new(
             ErrorCode::IMPORT_FAILED,

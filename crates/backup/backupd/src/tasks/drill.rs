@@ -133,11 +133,12 @@ async fn name_affected(job: &Job, repo: &Repo, manifest: &Manifest, error: Error
 
 async fn erase_scratch(job: &Job) -> Result<()> {
     let name = scratch_name(job);
-    if volumes::created_volume(job, &name).await?.is_some() {
+    if let Some(volume) = volumes::created_volume(job, &name).await? {
         // The volume may be that of a successor.
         job.commit(Commit::new()).await?;
         let force = format!("the drill {} has ended", job.id());
-        let request = v1::DeleteVolumeRequest { force, now: true, ..volumes::deletion(&name) };
+        let expected_id = Some(volume.id);
+        let request = v1::DeleteVolumeRequest { force, now: true, expected_id, ..volumes::deletion(&name) };
         job.daemon.control.call(request, Rpc::delete_volume).await?;
     }
     volumes::forget_created(job);

@@ -11,13 +11,13 @@ use crate::stored::{
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{clone_request, delete_request, purge_request, restore_request};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, Op, Response};
+use crate::{AdminRefusal, AdminResponse, Op, Request, Response};
 use errors::ErrorCode;
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{Generation, PublicKeyId, Span, VolumeId};
 use schema::refusal::ObjectKind;
 use schema::rpc;
-use schema::v1::{Relative, WaitFor};
+use schema::v1::{DeleteVolumeRequest, Relative, WaitFor};
 
 const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
@@ -33,6 +33,21 @@ fn not_trashed(volume: VolumeId) -> AdminRefusal {
 }
 fn no_volume(volume: VolumeId) -> AdminRefusal {
     AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume.to_string() }
+}
+
+#[test]
+fn a_deletion_with_an_id_spares_another_volume_that_has_taken_the_name() {
+    let erase = |id: VolumeId| {
+        let expected_id = Some(id.0);
+        let message = DeleteVolumeRequest { name: "v".into(), now: true, expected_id, ..Default::default() };
+        Request::new(rpc::DeleteVolume, message)
+    };
+    let (mut fleet, _) = Fleet::with_volume(3, 16);
+    let (first, _) = fleet.state.volume_named("v").unwrap();
+    fleet.code(erase(first)).unwrap();
+    fleet.ready("v", 16);
+    assert_eq!(fleet.code(erase(first)), Err(ErrorCode::VOLUME_CHANGED));
+    assert!(fleet.state.volume_named("v").is_some());
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::features::volumes::Leader;
 use crate::features::volumes::calls::CHANGE_PROJECT;
 use crate::registry::{Context, Registry, View};
 use crate::stored::{VolumeDelete, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
+use schema::refusal::AdminRefusal;
 use schema::roles::privileges::{ERASE, FORCE};
 use schema::{rpc, v1};
 
@@ -35,6 +36,9 @@ fn delete(
         call.require(ERASE)?;
     }
     let volume = find_volume(cx.state, &request.name)?;
+    if request.expected_id.is_some_and(|id| id != volume.0) {
+        return Err(AdminRefusal::Changed { name: request.name }.into());
+    }
     if force.is_none()
         && let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Whole)
     {
