@@ -1980,7 +1980,8 @@ pub struct RestoreResult {
     /// The properties that this cluster has refused.
     #[prost(string, repeated, tag = "6")]
     pub omitted_properties: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The members of the backup's group that have no backup of the same instant.
+    /// The members of the backup's group that have no backup of the same instant. If the new volume is in a project,
+    /// the names of members outside it are hidden.
     #[prost(string, repeated, tag = "7")]
     pub unmatched_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The ID of the new volume.

@@ -7,6 +7,7 @@ use crate::{Daemon, Error, Job, Outcome, Result, transfer};
 use api::v1::{self, EventKind};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, exit};
+use proto::names::project_of;
 use proto::text::{abbreviate, format_size};
 use repository::{Kind, Manifest};
 use schema::backups::state::Task;
@@ -131,6 +132,16 @@ async fn unmatched_members(repo: &Repo, manifest: &Manifest) -> Result<Vec<Strin
     Ok(unmatched)
 }
 
+/// Replaces the names outside the project of `volume`. Its members can read the task, and a group can span projects.
+fn hide_other_projects(volume: &str, names: &mut [String]) {
+    let Some(project) = project_of(volume) else { return };
+    for name in names {
+        if project_of(name) != Some(project) {
+            *name = v1::Relative::outside_project().to_string();
+        }
+    }
+}
+
 pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     if job.task().attempts.revived {
         return Err(Task::revival().into());
@@ -158,7 +169,8 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         kind: v1::HoldKind::Restoring,
         reason: &reason,
     };
-    let unmatched = unmatched_members(&repo, &manifest).await?;
+    let mut unmatched = unmatched_members(&repo, &manifest).await?;
+    hide_other_projects(name, &mut unmatched);
     let volume = volumes::create_held(job, &new).await?;
     mark_incomplete(job, name).await?;
     let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::zeroes(), work.bwlimit).await?;
@@ -214,4 +226,18 @@ pub async fn clean_up(job: &Job, work: &RestoreWork) -> Result<()> {
     }
     unpin(job, &work.repository).await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_into_a_project_names_only_the_volumes_of_that_project() {
+        let mut names = ["lab/log", "shop/db", "db"].map(String::from);
+        hide_other_projects("copy", &mut names);
+        assert_eq!(names, ["lab/log", "shop/db", "db"]);
+        hide_other_projects("lab/copy", &mut names);
+        assert_eq!(names, ["lab/log", "(outside the project)", "(outside the project)"]);
+    }
 }
