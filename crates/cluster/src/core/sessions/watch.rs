@@ -139,11 +139,11 @@ fn summaries(state: &MetaState) -> Vec<NodeSummary> {
     state.nodes().iter().map(summary).collect()
 }
 
-/// The maximum number of replicas in one delete request.
-const DELETE_BATCH: usize = 4096;
+/// The maximum number of replicas in one delete request. The command that confirms it has 10 to 20 bytes for each.
+const DELETE_BATCH: usize = 2048;
 
 /// The minimum interval between delete requests for one drive.
-const DELETE_PACE: Span = Span::secs(1);
+const DELETE_PACE: Span = Span::millis(500);
 
 /// The delay before an unacknowledged delete request is repeated.
 const DELETE_RETRY: Span = Span::secs(10);
