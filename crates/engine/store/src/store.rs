@@ -195,6 +195,14 @@ impl Store {
         }
     }
 
+    /// Frees the table and the block map if the store has failed. It then behaves like a store whose mount has failed.
+    pub fn release_if_failed(&mut self) {
+        if self.has_failed() {
+            self.cx.disk = None;
+            self.cx.is_replayed = false;
+        }
+    }
+
     /// Returns the next effect, or `None` if there are no more. Effects must be carried out in this order.
     pub fn poll(&mut self) -> Option<Effect> {
         self.cx.poll()

@@ -320,6 +320,11 @@ impl Drive {
         outbox.emit(Effect::DriveFailed { handle: self.handle(), failure });
     }
 
+    /// Frees most of the memory of a drive that has failed.
+    pub(super) fn release_if_failed(&mut self) {
+        self.store.release_if_failed();
+    }
+
     pub fn on_grown(&mut self, outbox: &mut Outbox, result: Result<u64, LayoutError>) {
         if let (Some(mount), Ok(capacity)) = (&mut self.mount, &result) {
             mount.capacity = *capacity;

@@ -113,6 +113,8 @@ impl Drives {
         outbox: &mut Outbox,
     ) -> DriveIndex {
         assert!(!self.by_handle.contains_key(&params.handle), "drive handle {} is in use", params.handle);
+        // A failed drive keeps its entry. Each new mount would otherwise cost the memory of one more drive.
+        self.all.iter_mut().for_each(Drive::release_if_failed);
         let store = Store::new(MountParams {
             size: params.size,
             boot_id: Self::effective_boot_id(node, &params),
