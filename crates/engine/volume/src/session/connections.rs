@@ -44,7 +44,9 @@ impl Session {
                 self.cx.peers.back_off(drive, Time::ZERO);
                 self.detector.process_restarted(drive);
             }
-            let new_doubt = self.cx.peers[drive].in_doubt && self.recovery.reported_sound(drive);
+            // Even a drive that has reported its doubt may have failed and been mounted again since, within one
+            // process. It has then lost the writes of the reconciliation.
+            let new_doubt = self.cx.peers[drive].in_doubt && self.recovery.report(drive).is_some();
             report_outdated |= self.cx.members.is_required(drive) && (restarted || new_doubt);
         }
         if restarted {

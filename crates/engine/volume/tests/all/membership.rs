@@ -423,6 +423,21 @@ fn a_new_replica_is_created_and_resynced_and_the_leaving_member_is_removed() {
 }
 
 #[test]
+fn recovery_fences_a_drive_in_doubt_again_if_its_process_may_have_remounted_it() {
+    let mut world = written_world(5, 1);
+    world.kill_session(0);
+    world.power_off(&[1, 2, 3]);
+    (1..=3).for_each(|node| world.start_node(node));
+    let host = world.attach(NodeId(4), SessionKind::Guest);
+    run(&mut world, host, &[1, 2], 400);
+    assert!(world.hosts[host].session.wait_reasons().any(|reason| reason == WaitReason::Doubt));
+
+    world.connect(host, NodeId(2));
+    let sent = &world.hosts[host].links[&NodeId(2)].to_replica;
+    assert!(sent.iter().any(|frame| matches!(frame.request, Request::Fence { .. })));
+}
+
+#[test]
 fn a_member_in_doubt_is_dropped_and_resync_clears_the_doubt() {
     let mut world = written_world(5, 6);
     world.crash(NodeId(2), true);
