@@ -283,6 +283,13 @@ pub enum Notice {
         /// The index, within the chunk, of the first of a run of such blocks.
         block: u32,
     },
+    /// Recovery cannot read a replica, because its responses are malformed or do not match their checksums.
+    InvalidResponses {
+        /// The chunk that is being reconciled.
+        chunk: ChunkIndex,
+        /// The drive that holds the replica.
+        drive: DriveId,
+    },
     /// Recovery has rewritten extents on which the replicas may have differed.
     Reconciled {
         /// The number of extents.

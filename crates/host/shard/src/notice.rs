@@ -87,6 +87,9 @@ fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
         VolumeNotice::Outdated { chunk, drive } => {
             error!(volume, %branch, %chunk, %drive, "replica lacks flushed writes; resyncing it");
         }
+        VolumeNotice::InvalidResponses { chunk, drive } => {
+            error!(volume, %branch, %chunk, %drive, "replica sends invalid data; check its host's memory and network");
+        }
         VolumeNotice::ResyncStarted { chunk, target } => {
             info!(volume, %branch, %chunk, drive = %target, "resync started");
         }

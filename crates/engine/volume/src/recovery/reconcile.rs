@@ -16,19 +16,21 @@
 
 use super::fence::Recovery;
 use crate::context::{Context, Phase, TICK};
+use crate::event::Notice;
 use crate::index::{DriveIx, Slot, SlotSet, Table};
-use crate::io::parts::{ReadData, covers};
+use crate::io::parts::ReadData;
 use crate::io::window::{NewWrite, WriteWindow};
 use crate::rpc::{ExtentKey, Purpose};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Request, View};
-use proto::record::Checksum;
 use proto::{BlockRange, ChunkIndex, Generation, Map, PageBuf, Payload, Time, Version, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most extents that are read at once.
 const MAX_READING: usize = 32;
+/// A replica has failed once this many of its responses for one extent were malformed or damaged in transit.
+const MAX_INVALID: u8 = 3;
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 
 #[derive(Clone, Debug)]
@@ -72,6 +74,8 @@ impl Block {
 #[derive(Clone, Debug, Default)]
 struct Reading {
     tried: SlotSet,
+    /// The invalid responses of the replica that is being read.
+    invalid: u8,
     blocks: [Block; BLOCKS],
 }
 
@@ -286,6 +290,25 @@ impl Reconciler {
         self.requeue(cx.now, key);
     }
 
+    /// Reads the extent from the same replica again, or gives that replica up.
+    ///
+    /// The next replica is no substitute, because it may lack an acknowledged write. This one must first leave the
+    /// in-sync set, which takes a witness that has all such writes.
+    fn received_invalid(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, slot: Slot) {
+        let Some(mut reading) = self.reading.remove(&key) else { return };
+        reading.invalid += 1;
+        if reading.invalid < MAX_INVALID {
+            return self.read_next(cx, window, key, reading);
+        }
+
+        let replica = cx.members[key.chunk][slot];
+        if !replica.deficient {
+            cx.notice(Notice::InvalidResponses { chunk: key.chunk, drive: replica.location.drive });
+        }
+        self.reading.insert(key, reading);
+        self.read_refused(cx, key, slot);
+    }
+
     /// Handles one replica's data for an extent.
     pub fn received(
         &mut self,
@@ -295,8 +318,14 @@ impl Reconciler {
         slot: Slot,
         data: &ReadData,
     ) {
+        // The rewrite computes new checksums, which would make damaged data look intact everywhere. Even local data
+        // is therefore verified.
+        if !data.is_valid(cx.cluster, key.range(), false) {
+            return self.received_invalid(cx, window, key, slot);
+        }
         let Some(mut reading) = self.reading.remove(&key) else { return };
         reading.tried.insert(slot);
+        reading.invalid = 0;
 
         // A write that a replica not in doubt lacks was never acknowledged. If all are in doubt, a write that
         // one of them lacks was never flushed. A replica in doubt beside sound ones proves nothing.
@@ -305,27 +334,11 @@ impl Reconciler {
         let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
         let only_for_bad_blocks = self.may_be_outdated(cx, key, slot);
 
-        let per_block = || data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
-        let well_formed = covers(&data.runs, key.range())
-            && per_block().filter(|run| run.state == BlockState::Data).count() == data.payload.blocks()
-            && data.checksums.len() == data.payload.blocks();
-        if !well_formed {
-            // The response contributes no block, and the remaining replicas decide.
-            self.read_next(cx, window, key, reading);
-            cx.dirty = true;
-            return;
-        }
-
-        let mut payload_blocks = data.checksums.iter().enumerate();
-        for (block, run) in reading.blocks.iter_mut().zip(per_block()) {
+        let per_block = data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
+        let mut payloads = (0..data.payload.blocks()).map(|index| data.payload.slice(index, 1));
+        for (block, run) in reading.blocks.iter_mut().zip(per_block) {
             let content = match run.state {
-                BlockState::Data => {
-                    // The rewrite computes new checksums, which would make damaged data look intact everywhere.
-                    let intact = payload_blocks.next().filter(|(i, checksum)| {
-                        Checksum::of(cx.cluster, data.payload.block(*i)) == **checksum
-                    });
-                    intact.map(|(i, _)| Content::Data(data.payload.slice(i, 1)))
-                }
+                BlockState::Data => payloads.next().map(Content::Data),
                 BlockState::Zero => Some(Content::Zero),
                 // An absent block reads as zeroes, unless a parent may have data for it.
                 BlockState::Absent => (!self.has_parents).then_some(Content::Zero),

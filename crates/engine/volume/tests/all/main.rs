@@ -18,6 +18,7 @@ mod io;
 mod lifecycle;
 mod membership;
 mod random_walk;
+mod reconciliation;
 mod seals;
 mod shrink;
 mod snapshot_reader;

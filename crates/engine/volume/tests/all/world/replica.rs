@@ -102,6 +102,8 @@ pub struct Drive {
     /// The configurations received so far, as (chunk, number).
     pub configurations_received: Vec<(u32, ConfigNumber)>,
     pub refuse_writes: Option<Refusal>,
+    /// Changes each response to a read before it is sent.
+    pub distort_reads: Option<fn(&mut Reply)>,
     /// Bad blocks that were already reported to a session.
     pub reported_bad: BTreeSet<(u32, u32)>,
 }
@@ -368,7 +370,11 @@ impl Drive {
             Request::Read { range, view, .. } => {
                 let bad = self.report_bad_blocks(&scope, range, view);
                 let report = bad.map(|reply| ReplyFrame { token: 0, branch: BRANCH, drive, reply });
-                std::iter::once(frame(self.read(scope.chunk.0, range, view))).chain(report).collect()
+                let mut reply = self.read(scope.chunk.0, range, view);
+                if let Some(distort) = self.distort_reads {
+                    distort(&mut reply);
+                }
+                std::iter::once(frame(reply)).chain(report).collect()
             }
             Request::Repair { record, payload, expected_version } => {
                 let c = record.chunk.0;

@@ -1,0 +1,76 @@
+//! Tests of reconciliation with a replica whose responses are invalid.
+
+use crate::world::World;
+use crate::world::guest::{run, state, submit, write, written_world};
+use proto::control::SessionKind;
+use proto::message::Reply;
+use proto::{DriveId, MemberState, NodeId, Payload};
+use volume::{GuestOp, Notice};
+
+fn omit_runs(reply: &mut Reply) {
+    if let Reply::ReadDone { runs, .. } = reply {
+        *runs = Default::default();
+    }
+}
+
+fn damage_payload(reply: &mut Reply) {
+    if let Reply::ReadDone { payload, .. } = reply {
+        *payload = Payload::copy_of(&vec![0xee; payload.bytes().len()]);
+    }
+}
+
+fn complaints(world: &World, host: usize) -> usize {
+    let notices = world.hosts[host].notices.iter();
+    notices.filter(|notice| matches!(notice, Notice::InvalidResponses { drive: DriveId(30), .. })).count()
+}
+
+#[test]
+fn an_invalid_response_does_not_let_an_older_replica_undo_an_acknowledged_write() {
+    let distortions: [fn(&mut Reply); 2] = [omit_runs, damage_payload];
+    for distort in distortions {
+        let mut world = written_world(5, 1);
+        submit(&mut world, 0, GuestOp::Flush);
+        world.run_rounds(10);
+        write(&mut world, 0, 5, 2);
+        world.run_rounds(10);
+        // Only node 3 keeps the second write.
+        for node in [1, 2] {
+            let drive = world.drive_of(node);
+            drive.current = drive.stable.clone();
+            assert_eq!(drive.value(0, 5), 1);
+        }
+        world.power_off(&[1, 2]);
+        world.drive_of(3).distort_reads = Some(distort);
+
+        let host = world.attach(NodeId(1), SessionKind::Guest);
+        world.run_rounds(200);
+        assert!(!world.session().is_serving());
+        assert_eq!(complaints(&world, host), 1);
+
+        world.drive_of(3).distort_reads = None;
+        world.run_rounds(200);
+        assert!(world.session().is_serving());
+        assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [2; 3]);
+    }
+}
+
+#[test]
+fn a_replica_with_invalid_responses_is_dropped_if_the_others_are_sound() {
+    let mut world = written_world(5, 1);
+    // An unacknowledged write makes node 3 the first source.
+    write(&mut world, 0, 5, 2);
+    world.exchange(&[3]);
+    assert_eq!(world.drive_of(3).value(0, 5), 2);
+    world.kill_session(0);
+    world.drive_of(3).distort_reads = Some(omit_runs);
+
+    let host = world.attach(NodeId(1), SessionKind::Guest);
+    let is_dropped = (0..200).any(|_| {
+        run(&mut world, host, &[1, 2, 3], 1);
+        state(&world, 0, 3) == Some(MemberState::Stale)
+    });
+    assert!(is_dropped);
+    world.run_rounds(200);
+    assert!(world.session().is_serving());
+    world.check_replicas_equal().unwrap();
+}
