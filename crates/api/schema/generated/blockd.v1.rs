@@ -6578,6 +6578,9 @@ pub struct DeleteSnapshotRequest {
     /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
     #[prost(bool, tag = "3")]
     pub as_holder: bool,
+    /// If not empty, the call is refused unless the name still belongs to the snapshot with this id of 16 bytes.
+    #[prost(bytes = "vec", tag = "4")]
+    pub expected_id: ::prost::alloc::vec::Vec<u8>,
 }
 impl ::prost::Name for DeleteSnapshotRequest {
     const NAME: &'static str = "DeleteSnapshotRequest";
@@ -6645,6 +6648,9 @@ pub struct LabelSnapshotRequest {
     /// For the job that holds the volume: its hold does not refuse the change. Needs an administrator of the cluster.
     #[prost(bool, tag = "8")]
     pub as_holder: bool,
+    /// If not empty, the call is refused unless the name still belongs to the snapshot with this id of 16 bytes.
+    #[prost(bytes = "vec", tag = "9")]
+    pub expected_id: ::prost::alloc::vec::Vec<u8>,
 }
 impl ::prost::Name for LabelSnapshotRequest {
     const NAME: &'static str = "LabelSnapshotRequest";

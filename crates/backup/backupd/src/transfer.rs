@@ -83,7 +83,7 @@ async fn find_base(
     Ok(None)
 }
 
-/// Returns whether the snapshot's name still refers to the same snapshot. NBD and marks go by names.
+/// Returns whether the snapshot's name still refers to the same snapshot. NBD goes by names.
 async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> {
     let (volume, name) = volumes::names(snapshot);
     match volumes::snapshot(daemon, volume, name).await {
@@ -172,9 +172,6 @@ pub async fn back_up(
     drop(source);
 
     match volumes::set_backup_of(daemon, snapshot, &repo.name, Some(&manifest.id)).await {
-        Ok(()) if !is_unchanged(daemon, snapshot).await? => {
-            let _ = volumes::set_backup_of(daemon, snapshot, &repo.name, None).await;
-        }
         Err(error) if !error.is_temporary() => tracing::warn!(%error, "the snapshot cannot serve as a base"),
         result => result?,
     }

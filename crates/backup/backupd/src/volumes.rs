@@ -111,6 +111,7 @@ async fn change_marks(
     let name = snapshot.name.clone();
     let request = v1::LabelSnapshotRequest {
         name,
+        expected_id: snapshot.id.clone(),
         marks,
         unmark,
         request_id: request_id(),
@@ -140,6 +141,7 @@ pub async fn try_delete_snapshot(daemon: &Daemon, snapshot: &v1::Snapshot) -> Re
     let delete = || {
         let request = v1::DeleteSnapshotRequest {
             name: snapshot.name.clone(),
+            expected_id: snapshot.id.clone(),
             request_id: request_id(),
             as_holder: true,
         };

@@ -323,9 +323,8 @@ pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result
     verify(job, &repo, &[(snapshot.clone(), id.clone())]).await?;
     repo.renew_locks(Some(std::slice::from_ref(&id))).await?;
     repo.refresh_catalog(daemon, Some(volume)).await?;
-    let is_deleted = is_still_due(daemon, rule, &object).await?
-        && volumes::snapshot(daemon, volume, name).await?.id == snapshot.id
-        && volumes::try_delete_snapshot(daemon, &snapshot).await?;
+    let is_deleted =
+        is_still_due(daemon, rule, &object).await? && volumes::try_delete_snapshot(daemon, &snapshot).await?;
     if !is_deleted {
         return Ok(skipped(rule, volume, &object));
     }

@@ -14,7 +14,7 @@ use crate::stored::{
     SnapshotCreate, SnapshotDelete, SnapshotItem, SnapshotLabel, SnapshotProtect, SnapshotRename,
     SnapshotState, SnapshotsStarted,
 };
-use proto::SnapshotId;
+use proto::{BranchId, Generation, SnapshotId};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::request::parse_id;
 use schema::roles::Callers;
@@ -180,6 +180,20 @@ pub(crate) fn require_erase_if_safety(
     Ok(())
 }
 
+/// Like [`find_snapshot`], but refuses a snapshot that has only taken the name of the one with `expected_id`. An empty
+/// ID accepts any snapshot.
+fn find_expected(
+    state: &MetaState,
+    name: &v1::SnapshotName,
+    expected_id: &[u8],
+) -> Result<((BranchId, Generation), String)> {
+    let (key, found) = find_snapshot(state, name)?;
+    if !expected_id.is_empty() && parse_id("expected_id", expected_id)? != state.snapshots()[&key].id.0 {
+        return Err(AdminRefusal::Changed { name: name.volume.clone() });
+    }
+    Ok((key, found))
+}
+
 fn rename(
     _: &mut Leader,
     cx: &mut Context,
@@ -187,7 +201,7 @@ fn rename(
     request: v1::RenameSnapshotRequest,
 ) -> Result<Reply<v1::Done>> {
     let name = required_name(request.name)?;
-    // Daemons and administrators delete by name, so a safety snapshot could be slipped into one of their deletions.
+    // Administrators delete by name, so a safety snapshot could be slipped into one of their deletions.
     require_erase_if_safety(cx.state, call, &name.volume, &name.snapshot)?;
     let ((branch, generation), from) = find_snapshot(cx.state, &name)?;
     Ok(Reply::propose(SnapshotRename { branch, generation, from, to: request.to }))
@@ -202,7 +216,7 @@ fn delete(
     let name = required_name(request.name)?;
     require_erase_if_safety(cx.state, call, &name.volume, &name.snapshot)?;
     let volume = find_volume(cx.state, &name.volume)?;
-    let (key, name) = find_snapshot(cx.state, &name)?;
+    let (key, name) = find_expected(cx.state, &name, &request.expected_id)?;
     // A reader that has just disconnected counts until its node has reported that.
     if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Snapshot(key)) {
         return Ok(Reply::Wait(until));
@@ -239,7 +253,8 @@ fn label(
     }
     let set = request.set;
     let remove = request.remove.into_iter().collect();
-    let ((branch, generation), name) = find_snapshot(cx.state, &required_name(request.name)?)?;
+    let ((branch, generation), name) =
+        find_expected(cx.state, &required_name(request.name)?, &request.expected_id)?;
     Ok(Reply::propose(SnapshotLabel { branch, generation, name, set, remove, marks, unmark, purpose }))
 }
 

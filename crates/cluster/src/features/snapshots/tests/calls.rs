@@ -32,3 +32,27 @@ fn the_snapshots_of_a_group_have_distinct_ids() {
     let taken = message_of(rpc::CreateSnapshots, fleet.admin_delayed(request)).snapshots;
     assert_ne!(taken[0].id, taken[1].id);
 }
+
+#[test]
+fn a_change_with_an_id_spares_another_snapshot_that_has_taken_the_name() {
+    let changes = |id: &[u8]| {
+        let name = Some(snapshot_name("v", "s"));
+        let mark = v1::LabelSnapshotRequest {
+            name: name.clone(),
+            expected_id: id.to_vec(),
+            marks: Some(v1::Marks::equal_to("nas", "b")),
+            ..Default::default()
+        };
+        let delete = v1::DeleteSnapshotRequest { name, expected_id: id.to_vec(), ..Default::default() };
+        [Request::new(rpc::LabelSnapshot, mark), Request::new(rpc::DeleteSnapshot, delete)]
+    };
+    let (mut fleet, _) = Fleet::with_volume(3, 16);
+    let first = fleet.call(rpc::CreateSnapshots, snapshot_message("v", "s")).unwrap().snapshots.remove(0);
+    for request in changes(&first.id) {
+        fleet.code(request).unwrap();
+    }
+    fleet.call(rpc::CreateSnapshots, snapshot_message("v", "s")).unwrap();
+    for request in changes(&first.id) {
+        assert_eq!(fleet.code(request), Err(ErrorCode::VOLUME_CHANGED));
+    }
+}
