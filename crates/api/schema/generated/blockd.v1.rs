@@ -7384,6 +7384,9 @@ pub struct RenameVolumeRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "3")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// If set, the call is refused unless the name still belongs to the volume with this id.
+    #[prost(uint64, optional, tag = "4")]
+    pub expected_id: ::core::option::Option<u64>,
 }
 impl ::prost::Name for RenameVolumeRequest {
     const NAME: &'static str = "RenameVolumeRequest";

@@ -41,7 +41,12 @@ pub fn create<T>(
     })?;
     let filled =
         fill(&temporary).map_err(|error| cluster.delete_incomplete(&temporary, created.id, error))?;
-    rename(cluster, &temporary, &name).map_err(|error| {
+    rename(cluster, created.id, &temporary, &name).map_err(|error| {
+        // The usual remedy would put another volume into service.
+        if error.code == ErrorCode::VOLUME_CHANGED {
+            let message = format!("another volume has taken the name {temporary} during the import");
+            return Failure::new(ErrorCode::IMPORT_FAILED, message).fix("run the command again");
+        }
         Failure::new(
             ErrorCode::IMPORT_FAILED,
             format!("volume {temporary} is complete, but renaming it failed"),
@@ -52,9 +57,14 @@ pub fn create<T>(
     Ok(filled)
 }
 
-fn rename(cluster: &Cluster, from: &str, to: &str) -> Result<()> {
+fn rename(cluster: &Cluster, id: u64, from: &str, to: &str) -> Result<()> {
     cluster.runtime.block_on(cluster.control.wait_for(from, v1::WaitFor::Detached, Cluster::TIMEOUT))?;
-    let request = v1::RenameVolumeRequest { name: from.into(), to: to.into(), request_id: request_id() };
+    let request = v1::RenameVolumeRequest {
+        name: from.into(),
+        to: to.into(),
+        expected_id: Some(id),
+        request_id: request_id(),
+    };
     cluster.call(request, Rpc::rename_volume).map(drop)
 }
 

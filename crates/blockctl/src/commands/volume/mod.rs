@@ -107,7 +107,12 @@ impl Rename {
         let Rename { volume, new_name } = self;
         let object = format!("volume {volume} to {new_name}");
         let change = context.change(&format!("rename {object}"))?;
-        let request = v1::RenameVolumeRequest { name: volume, to: new_name, request_id: request_id() };
+        let request = v1::RenameVolumeRequest {
+            name: volume,
+            to: new_name,
+            expected_id: None,
+            request_id: request_id(),
+        };
         change.send(request, Rpc::rename_volume).await?;
         Ok(change.done("volume.rename/1", format!("Renamed {object}")))
     }

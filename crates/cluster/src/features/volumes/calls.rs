@@ -18,7 +18,7 @@ use crate::stored::{Class, Flatten, Migrate, VolumeRename, VolumeResize, VolumeS
 use errors::{ErrorCode, Failure};
 use proto::control::WatchUpdate;
 use proto::{Geometry, NodeId};
-use schema::refusal::PoolRefusal;
+use schema::refusal::{AdminRefusal, PoolRefusal};
 use schema::roles::Callers;
 use schema::roles::privileges::{ERASE, FORCE, Privilege};
 use schema::{rpc, v1};
@@ -153,13 +153,16 @@ fn rename(
     call: &Call,
     request: v1::RenameVolumeRequest,
 ) -> Result<Reply<v1::Done>> {
-    let v1::RenameVolumeRequest { name: from, to, .. } = request;
+    let v1::RenameVolumeRequest { name: from, to, expected_id, .. } = request;
     let changes_project = changes_readers(&from, &to);
     if changes_project {
         call.require(CHANGE_PROJECT)?;
     }
     check_volume_name(&to)?;
     let volume = find_volume(cx.state, &from)?;
+    if expected_id.is_some_and(|id| id != volume.0) {
+        return Err(AdminRefusal::Changed { name: from });
+    }
     // The volume may have inherited its rewind window from the project that it leaves.
     if changes_project && rewind::rewind_window_ms(cx.state, volume) > 0 {
         call.require_fresh_login()?;

@@ -17,7 +17,7 @@ use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{Generation, PublicKeyId, Span, VolumeId};
 use schema::refusal::ObjectKind;
 use schema::rpc;
-use schema::v1::{DeleteVolumeRequest, Relative, WaitFor};
+use schema::v1::{DeleteVolumeRequest, Relative, RenameVolumeRequest, WaitFor};
 
 const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
@@ -48,6 +48,20 @@ fn a_deletion_with_an_id_spares_another_volume_that_has_taken_the_name() {
     fleet.ready("v", 16);
     assert_eq!(fleet.code(erase(first)), Err(ErrorCode::VOLUME_CHANGED));
     assert!(fleet.state.volume_named("v").is_some());
+}
+
+#[test]
+fn a_rename_with_an_id_spares_another_volume_that_has_taken_the_name() {
+    let (mut fleet, _) = Fleet::with_volume(3, 16);
+    let expected_id = Some(fleet.show("v").id);
+    let rename = |to: &str| {
+        let message =
+            RenameVolumeRequest { name: "v".into(), to: to.into(), expected_id, ..Default::default() };
+        Request::new(rpc::RenameVolume, message)
+    };
+    fleet.code(rename("w")).unwrap();
+    fleet.ready("v", 16);
+    assert_eq!(fleet.code(rename("x")), Err(ErrorCode::VOLUME_CHANGED));
 }
 
 #[test]
