@@ -85,9 +85,35 @@ impl<'a> BackupContext<'a> {
     /// Returns the current name of a backup's volume, if this cluster has that volume, perhaps in the trash. The name in
     /// the backup proves nothing: another cluster or a deleted project may have had the same one.
     pub fn origin(&self, backup: &CatalogEntry) -> Option<&str> {
-        let is_own =
-            u128::from_str_radix(&backup.cluster_id, 16) == Ok(self.state.header().cluster.as_ref()?.id.0);
-        Some(&self.state.any_volume(VolumeId(backup.volume_id)).filter(|_| is_own)?.name)
+        Some(&self.state.any_volume(VolumeId(backup.volume_id)).filter(|_| self.is_own(backup))?.name)
+    }
+
+    /// Returns whether this cluster has made the backup.
+    fn is_own(&self, backup: &CatalogEntry) -> bool {
+        let cluster = self.state.header().cluster.as_ref();
+        cluster.is_some_and(|cluster| u128::from_str_radix(&backup.cluster_id, 16) == Ok(cluster.id.0))
+    }
+
+    /// Returns the volume that continues the backup's lineage, if one is recorded.
+    fn heir(&self, backup: &CatalogEntry) -> Option<VolumeId> {
+        let entry =
+            |(id, lineage): (&str, &Lineage)| Some((Lineage::hash(&lineage.id), VolumeId(id.parse().ok()?)));
+        let owners = self.owners.get_or_init(|| self.tables.named().filter_map(entry).collect());
+        owners.get(&backup.lineage).copied()
+    }
+
+    /// Returns the ID and the current name of the volume whose project may use the backup. That is its
+    /// [origin](Self::origin), or once that is erased, the volume that has replaced it, as in a recovery.
+    pub fn origin_or_heir(&self, backup: &CatalogEntry) -> Option<(VolumeId, &str)> {
+        if let Some(name) = self.origin(backup) {
+            return Some((VolumeId(backup.volume_id), name));
+        }
+        // A standby continues another cluster's lineage, whose projects are not those of this cluster.
+        if !self.is_own(backup) {
+            return None;
+        }
+        let heir = self.heir(backup)?;
+        Some((heir, self.state.any_volume(heir)?.name.as_str()))
     }
 
     /// Returns whether the name in `status` no longer denotes the volume that was backed up.
@@ -105,13 +131,7 @@ impl<'a> BackupContext<'a> {
 
     /// Returns the current name of the volume outside the trash to which a backup belongs.
     pub fn owner(&self, backup: &CatalogEntry) -> Option<&str> {
-        let entry =
-            |(id, lineage): (&str, &Lineage)| Some((Lineage::hash(&lineage.id), VolumeId(id.parse().ok()?)));
-        let owners = self.owners.get_or_init(|| self.tables.named().filter_map(entry).collect());
-        let id = owners
-            .get(&backup.lineage)
-            .copied()
-            .or(self.origin(backup).and(Some(VolumeId(backup.volume_id))))?;
+        let id = self.heir(backup).or(self.origin(backup).and(Some(VolumeId(backup.volume_id))))?;
         let name = &self.state.volumes().get(&id)?.name;
         self.contains(name).then_some(name)
     }
@@ -134,7 +154,8 @@ impl<'a> BackupContext<'a> {
         if !self.is_confined() {
             return true;
         }
-        self.contains(&backup.volume) && self.origin(backup).is_some_and(|name| self.contains(name))
+        self.contains(&backup.volume)
+            && self.origin_or_heir(backup).is_some_and(|(_, name)| self.contains(name))
     }
 
     /// Returns the name of a repository that exists. Without a `name`, the cluster must have only one.

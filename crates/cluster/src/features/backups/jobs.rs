@@ -7,8 +7,8 @@ use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::calls::scope::changes_readers;
 use crate::features::projects;
 use errors::{ErrorCode, Failure, exit};
+use proto::JobId;
 use proto::names::project_of;
-use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
 use schema::backups::Retention;
 use schema::properties::Property;
@@ -145,15 +145,15 @@ pub fn plan_restore<'a>(
     if let Err(denial) = cx.require(COPY_OUT) {
         let found = find_backup(cx, &repository, &backup)?;
         // A volume that this cluster does not have is in none of its projects, whatever its name was.
-        let origin = cx.origin(found).unwrap_or_default();
-        if changes_readers(origin, &volume) || changes_readers(&found.volume, &volume) {
+        let origin = cx.origin_or_heir(found);
+        let origin_name = origin.map_or("", |(_, name)| name);
+        if changes_readers(origin_name, &volume) || changes_readers(&found.volume, &volume) {
             return Err(denial);
         }
         backup = found.id.clone();
         // The backup may be from before an administrator lowered the volume's limits or changed its class.
         if project_of(&volume).is_some() {
-            let class =
-                cx.origin(found).and_then(|_| projects::class_of(cx.state, VolumeId(found.volume_id)));
+            let class = origin.and_then(|(id, _)| projects::class_of(cx.state, id));
             properties.insert(Property::Class.key().into(), class.unwrap_or("inherit").into());
             let limits = Property::of(Owner::Volume).filter(|property| property.is_limit());
             properties.extend(limits.map(|limit| (limit.key().into(), "inherit".into())));

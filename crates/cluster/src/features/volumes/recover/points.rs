@@ -120,7 +120,7 @@ fn may_be_latest(snapshot: &Snapshot) -> bool {
 
 /// Returns whether the snapshot is at least as new as the backup.
 fn is_listed_before(cx: &BackupContext, key: SnapshotKey, found: Found) -> bool {
-    match found.backup.position.filter(|_| cx.origin(found.backup).is_some()) {
+    match found.backup.position.filter(|_| cx.origin_or_heir(found.backup).is_some()) {
         Some(position) => Position { branch: key.0.0, generation: key.1.0 } >= position,
         None => cx.state.snapshots()[&key].created_ms >= found.backup.taken_ms,
     }

@@ -244,6 +244,25 @@ fn a_backup_takes_the_place_of_the_volume_only_after_its_verification() {
 }
 
 #[test]
+fn a_project_keeps_its_backups_when_the_replaced_volume_is_erased() {
+    let mut fleet = site_with_backup("lab/v");
+    let job = start(&mut fleet, "lab/v", "b", "");
+    complete_restore(&mut fleet, job);
+    let result = finish(&mut fleet, job);
+    fleet.code(delete_request(result.previous(), true, false)).unwrap();
+
+    fleet.caller = Some(user(Role::Operator, Some("lab")));
+    assert_eq!(names(&mut fleet, "lab/v"), ["b"]);
+    fleet.code(request("lab/v", "b", "lab/copy")).unwrap();
+
+    // The backups leave the project together with the volume.
+    fleet.caller = None;
+    fleet.code(rename_request("lab/v", "v")).unwrap();
+    fleet.caller = Some(user(Role::Operator, Some("lab")));
+    assert!(names(&mut fleet, "lab/v").is_empty());
+}
+
+#[test]
 fn a_new_leader_continues_at_each_stage() {
     for (from, stage) in STAGES {
         let mut fleet = site_with_backup("v");
