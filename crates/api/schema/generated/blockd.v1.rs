@@ -1843,6 +1843,8 @@ pub enum SnapshotPurpose {
     Group = 11,
     /// The read-only users of a published volume share it.
     Readers = 12,
+    /// It was found on the drives after a loss of metadata. It may have been a safety snapshot, or have been protected.
+    Found = 13,
 }
 impl SnapshotPurpose {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1864,6 +1866,7 @@ impl SnapshotPurpose {
             Self::Incomplete => "SNAPSHOT_PURPOSE_INCOMPLETE",
             Self::Group => "SNAPSHOT_PURPOSE_GROUP",
             Self::Readers => "SNAPSHOT_PURPOSE_READERS",
+            Self::Found => "SNAPSHOT_PURPOSE_FOUND",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1882,6 +1885,7 @@ impl SnapshotPurpose {
             "SNAPSHOT_PURPOSE_INCOMPLETE" => Some(Self::Incomplete),
             "SNAPSHOT_PURPOSE_GROUP" => Some(Self::Group),
             "SNAPSHOT_PURPOSE_READERS" => Some(Self::Readers),
+            "SNAPSHOT_PURPOSE_FOUND" => Some(Self::Found),
             _ => None,
         }
     }

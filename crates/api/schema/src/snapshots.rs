@@ -46,9 +46,12 @@ impl SnapshotPurpose {
     #[must_use]
     pub fn limit(self) -> Option<Limit> {
         match self {
-            Self::Unspecified | Self::Manual | Self::Scheduled | Self::Group | Self::Readers => {
-                Some(Limit::Quota)
-            }
+            Self::Unspecified
+            | Self::Manual
+            | Self::Scheduled
+            | Self::Group
+            | Self::Readers
+            | Self::Found => Some(Limit::Quota),
             Self::Safety => Some(Limit::Safety),
             Self::Backup | Self::Standby | Self::Cold | Self::Import | Self::Incomplete => Some(Limit::Jobs),
             Self::ForkPoint | Self::Rewind => None,
@@ -72,9 +75,13 @@ impl SnapshotPurpose {
     pub fn creator(self) -> Creator {
         match self {
             Self::Unspecified | Self::Manual | Self::Group | Self::Readers => Creator::User,
-            Self::Safety | Self::Backup | Self::Standby | Self::Cold | Self::Import | Self::Incomplete => {
-                Creator::Administrator
-            }
+            Self::Safety
+            | Self::Backup
+            | Self::Standby
+            | Self::Cold
+            | Self::Import
+            | Self::Incomplete
+            | Self::Found => Creator::Administrator,
             Self::Scheduled | Self::ForkPoint | Self::Rewind => Creator::Cluster,
         }
     }
@@ -84,7 +91,7 @@ impl SnapshotPurpose {
     pub fn keeper(self) -> Keeper {
         match self {
             Self::Manual | Self::Group | Self::Readers | Self::Cold | Self::Import => Keeper::User,
-            Self::Unspecified | Self::Safety => Keeper::Administrator,
+            Self::Unspecified | Self::Safety | Self::Found => Keeper::Administrator,
             Self::Scheduled => Keeper::Policy,
             Self::Backup | Self::Standby | Self::Incomplete | Self::ForkPoint | Self::Rewind => {
                 Keeper::System
@@ -115,7 +122,8 @@ impl SnapshotPurpose {
             | Self::Rewind
             | Self::Backup
             | Self::Group
-            | Self::Readers => false,
+            | Self::Readers
+            | Self::Found => false,
         }
     }
 }

@@ -109,9 +109,10 @@ const IMPORTED: &str = "blockd.imported";
 const BACKUP_PREFIX: &str = "blockd.backup.";
 
 /// The values of [`PURPOSE`]. A snapshot with any other purpose, such as that of a policy, returns as a manual one.
-const PURPOSE_WORDS: [(&str, SnapshotPurpose); 7] = [
+const PURPOSE_WORDS: [(&str, SnapshotPurpose); 8] = [
     ("backup", SnapshotPurpose::Backup),
     ("cold", SnapshotPurpose::Cold),
+    ("found", SnapshotPurpose::Found),
     ("group", SnapshotPurpose::Group),
     ("incomplete", SnapshotPurpose::Incomplete),
     ("readers", SnapshotPurpose::Readers),

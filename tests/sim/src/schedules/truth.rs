@@ -63,6 +63,7 @@ enum Place {
 /// The mechanism that may delete a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Manager {
+    Administrator,
     Rule,
     SnapshotPolicy,
     BackupPolicy,
@@ -141,6 +142,7 @@ impl Truth {
             let manager = match snapshot.policy {
                 Some(_) => Manager::SnapshotPolicy,
                 None if snapshot.purpose() == schema::v1::SnapshotPurpose::Manual => Manager::Rule,
+                None if snapshot.purpose() == schema::v1::SnapshotPurpose::Found => Manager::Administrator,
                 None => Manager::BackupPolicy,
             };
             self.snapshots.insert(*key, manager);
@@ -216,6 +218,9 @@ impl Truth {
         let is_surplus = newer.count() >= self.keep as usize;
         let is_old = self.has_passed(self.intentions.snapshot_age_ms.map(|age| self.taken_ms[&key] + age));
         match manager {
+            Manager::Administrator => {
+                self.require(false, "EARLY", &format!("{object} was found on the drives"))
+            }
             Manager::Rule => self.check_automatic(Event::SnapshotDeletedByRule, is_old, &object),
             Manager::SnapshotPolicy => {
                 self.check_automatic(Event::ScheduledSnapshotExpired, is_surplus, &object)

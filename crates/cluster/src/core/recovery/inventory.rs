@@ -316,7 +316,7 @@ impl MetaState {
                 protect_until_ms: 0,
                 protect_until_uptime_ms: 0,
                 created_ms: at,
-                purpose: SnapshotPurpose::Manual.into(),
+                purpose: SnapshotPurpose::Found.into(),
                 policy: None,
                 sealed_in: Epoch::default(),
                 rewind: None,

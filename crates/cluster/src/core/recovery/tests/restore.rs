@@ -21,6 +21,7 @@ use proto::{
     PublicKeyId,
 };
 use schema::rows::Placement;
+use schema::snapshots::Keeper;
 use std::collections::BTreeSet;
 
 const FROZEN: MetaResponse = MetaResponse::Refused(MetaRefusal::Frozen);
@@ -704,6 +705,8 @@ fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
     );
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!(world.snapshot_names(volume), ["old", &format!("found-{branch}-g3")]);
+    let purpose = world.state.snapshots()[&(branch, Generation(3))].purpose();
+    assert_eq!(purpose.keeper(), Keeper::Administrator, "it may have been a safety snapshot");
     let list = world.state.retention_list(branch, drive_of(1)).unwrap();
     assert_eq!(list.retained.iter().collect::<Vec<_>>(), [Generation(1), Generation(3)]);
     assert!(list.index > truth.list_index() && list.head > truth.branches()[&branch].generation);
