@@ -153,10 +153,18 @@ pub fn plan_restore<'a>(
         backup = found.id.clone();
         // The backup may be from before an administrator lowered the volume's limits or changed its class.
         if project_of(&volume).is_some() {
-            let class = origin.and_then(|(id, _)| projects::class_of(cx.state, id));
+            // A recovery, like a clone, also keeps the volume's own limits. After an earlier recovery, that volume is
+            // no longer the backup's origin.
+            let recovered = recovery.and_then(|_| cx.state.volume_named(cx.owner(found)?)).map(|(id, _)| id);
+            let model = recovered.or(origin.map(|(id, _)| id));
+            let class = model.and_then(|id| projects::class_of(cx.state, id));
             properties.insert(Property::Class.key().into(), class.unwrap_or("inherit").into());
-            let limits = Property::of(Owner::Volume).filter(|property| property.is_limit());
-            properties.extend(limits.map(|limit| (limit.key().into(), "inherit".into())));
+            let own = recovery.and(model).and_then(|id| projects::catalog_entry(cx.state, id));
+            for limit in Property::of(Owner::Volume).filter(|property| property.is_limit()) {
+                let value = own.and_then(|entry| entry.local.get(&limit));
+                let text = value.map_or_else(|| "inherit".to_owned(), |value| limit.format(value));
+                properties.insert(limit.key().into(), text);
+            }
         }
     }
     if cx.state.volume_named(&volume).is_some() {

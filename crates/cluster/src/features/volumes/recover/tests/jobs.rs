@@ -263,6 +263,23 @@ fn a_project_keeps_its_backups_when_the_replaced_volume_is_erased() {
 }
 
 #[test]
+fn an_operator_does_not_lift_the_limits_of_a_volume_by_recovering_it() {
+    let mut fleet = site_with_backup("lab/v");
+    // In the second round, the backup's origin is the replaced volume, which has the first limit.
+    for iops in ["500", "300"] {
+        fleet.configure("lab/v", &format!("iops={iops}")).unwrap();
+        fleet.caller = Some(user(Role::Operator, Some("lab")));
+        let job = start(&mut fleet, "lab/v", "b", "");
+        fleet.caller = None;
+        let Work::Restore(work) = restore_task(&fleet, job).work else { panic!("not a restore") };
+        assert_eq!(work.properties["iops"], iops);
+        assert_eq!(work.properties["throughput"], "inherit");
+        complete_restore(&mut fleet, job);
+        finish(&mut fleet, job);
+    }
+}
+
+#[test]
 fn a_new_leader_continues_at_each_stage() {
     for (from, stage) in STAGES {
         let mut fleet = site_with_backup("v");
