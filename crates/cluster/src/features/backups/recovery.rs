@@ -6,7 +6,7 @@ use crate::state::MetaState;
 use crate::stored::BackupChange;
 use proto::{JobId, VolumeId};
 use schema::backups::state::SharedRow;
-use schema::rows::{CatalogEntry, Lineage, PolicyStatus, RepositoryConfig};
+use schema::rows::{Catalog, CatalogEntry, Lineage, PolicyStatus, RepositoryConfig};
 use schema::v1;
 use std::cmp::Ordering;
 
@@ -51,6 +51,14 @@ pub(crate) fn candidates<'a>(cx: &BackupContext<'a>, name: &str) -> Candidates<'
         !first.is_historical() && rivals.iter().all(|rival| first.compare(rival).is_some_and(Ordering::is_ge))
     });
     Candidates { backups, has_latest, damaged }
+}
+
+/// Returns a repository in which the caller sees backups of a deleted volume whose `name` another one has taken.
+pub(crate) fn repository_of_predecessor<'a>(cx: &BackupContext<'a>, name: &str) -> Option<&'a str> {
+    let is_earlier = |backup: &CatalogEntry| cx.sees(backup) && cx.describe(backup, &[]).predecessor;
+    let mut catalogs = cx.tables.values::<Catalog>();
+    let found = catalogs.find(|catalog| catalog.volume == name && catalog.backups.iter().any(is_earlier))?;
+    Some(found.repository.as_str())
 }
 
 fn pop_newest<'a>(lists: &mut [Vec<Found<'a>>]) -> Option<Found<'a>> {

@@ -4,7 +4,7 @@ use crate::core::calls::call::{Call, Result};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::backups::context::BackupContext;
 use crate::features::backups::order::Found;
-use crate::features::backups::recovery::{Candidates, candidates};
+use crate::features::backups::recovery::{Candidates, candidates, repository_of_predecessor};
 use crate::features::volumes::status::{note_suspect_drives, volume_view};
 use crate::registry::View;
 use crate::state::MetaState;
@@ -92,6 +92,12 @@ pub(super) fn collect<'a>(
         listed
             .findings
             .push(format!("These backups are damaged, and are not offered: {}", abbreviate(&damaged)));
+    }
+    if let Some(repository) = repository_of_predecessor(cx, name) {
+        listed.findings.push(format!(
+            "An earlier volume with this name has backups, which only blockctl backup restore can restore. \
+             To see them, run: blockctl backup list {name} --repository {repository}"
+        ));
     }
     Ok((listed, sources))
 }

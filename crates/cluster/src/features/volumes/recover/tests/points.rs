@@ -70,4 +70,7 @@ fn the_backups_of_an_erased_volume_pass_neither_to_its_project_nor_to_its_name()
     fleet.caller = None;
     fleet.create_with("lab/v", 8, "").unwrap();
     assert!(names(&mut fleet, "lab/v").is_empty());
+    assert!(listed(&mut fleet, "lab/v").findings.concat().contains("backup list lab/v --repository nas"));
+    fleet.caller = Some(user(Role::Admin, Some("lab")));
+    assert!(!listed(&mut fleet, "lab/v").findings.concat().contains("backup list"));
 }
