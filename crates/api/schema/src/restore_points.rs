@@ -49,8 +49,8 @@ impl RestorePoints {
                 .cause(format!("the candidates are {}", candidates.join(", ")))
                 .fix(format!("choose one: blockctl volume recover {name} --from ID")));
         }
-        Err(failure
-            .cause(format!("it has no usable point {from:.300}"))
-            .fix(format!("blockctl volume recover {name}")))
+        Err(failure.cause(format!("it has no usable point {from:.300}")).fix(format!(
+            "give {name}@SNAPSHOT or the ID of a backup, as listed by: blockctl volume recover {name}"
+        )))
     }
 }
