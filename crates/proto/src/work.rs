@@ -55,6 +55,42 @@ pub fn uncounted<T>(check: impl FnOnce() -> T) -> T {
     result
 }
 
+#[cfg(feature = "bugs")]
+thread_local! {
+    static HAS_SHORT_STEPS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Returns the size of one step of divided work. That is `normal`, unless a test has enabled `ShortSteps`.
+pub fn step_size(normal: usize) -> usize {
+    #[cfg(feature = "bugs")]
+    if HAS_SHORT_STEPS.get() {
+        return normal.div_ceil(1024);
+    }
+    normal
+}
+
+/// Divides each [`step_size`] of the current thread by 1,024, so that small volumes need several steps too.
+#[cfg(feature = "bugs")]
+#[derive(Debug)]
+#[must_use = "dropping it restores the normal steps"]
+pub struct ShortSteps(std::marker::PhantomData<*const ()>);
+
+#[cfg(feature = "bugs")]
+impl ShortSteps {
+    /// Shortens the steps until the result is dropped.
+    pub fn enable() -> ShortSteps {
+        HAS_SHORT_STEPS.set(true);
+        ShortSteps(std::marker::PhantomData)
+    }
+}
+
+#[cfg(feature = "bugs")]
+impl Drop for ShortSteps {
+    fn drop(&mut self) {
+        HAS_SHORT_STEPS.set(false);
+    }
+}
+
 /// A map with an entry for each view.
 pub type ViewMap<K, V> = CountedMap<K, V, { Unit::View as usize }>;
 /// A map whose entries are neither chunks nor views.
