@@ -220,7 +220,7 @@ pub struct MountInfo {
     pub capacity: u64,
     /// The mount history, oldest first. The last entry is this mount.
     pub mounts: Vec<MountId>,
-    /// All replicas on the drive.
+    /// All replicas on the drive, sorted by branch and chunk.
     pub replicas: Vec<proto::control::StoredReplica>,
     /// Branches that may have lost acknowledged but unflushed writes.
     pub in_doubt: Vec<BranchId>,

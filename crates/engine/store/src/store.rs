@@ -326,7 +326,7 @@ impl Store {
         let Some(mut recovery) = self.recovery.take() else { return };
         match recovery.advance(self) {
             Ok(Progress::Unfinished) => self.recovery = Some(recovery),
-            Ok(Progress::Finished) => self.on_mounted(&recovery),
+            Ok(Progress::Finished) => self.on_mounted(*recovery),
             Err(failure) => self.cx.fail(failure),
         }
     }
@@ -411,7 +411,7 @@ impl Store {
     }
 
     /// Starts serving, and rediscovers the background work, none of which is stored on the drive.
-    fn on_mounted(&mut self, recovery: &Recovery) {
+    fn on_mounted(&mut self, recovery: Recovery) {
         let cx = &mut self.cx;
         recovery.finish(cx);
         self.trusted = cx.disk().superblock.trusted;

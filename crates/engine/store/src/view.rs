@@ -313,6 +313,11 @@ impl Store {
             credits,
         })
     }
+    /// Returns the newest session epoch of each branch, sorted by branch.
+    pub fn epochs(&self) -> Vec<(BranchId, Epoch)> {
+        let Some(disk) = self.cx.replayed() else { return Vec::new() };
+        disk.records.sorted().iter().map(|branch| (branch.record.branch, branch.record.epoch)).collect()
+    }
     /// Returns the branches that are in doubt, sorted by id. The node reports them in handshakes.
     pub fn in_doubt(&self) -> Vec<BranchId> {
         self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.branches_in_doubt())

@@ -18,7 +18,7 @@ use proto::control::{DriveStatus, StoredReplica};
 use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT};
 use proto::message::{DriveHello, RequestFrame};
 use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Span, Time};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use store::event::{Failure, MountInfo};
 use store::layout::LayoutError;
 use store::{MountParams, Source, Store};
@@ -180,13 +180,9 @@ impl Drives {
         }
         self.by_id.insert(id, index);
         let drive = &mut self.all[index.0];
-        let by_branch = mount.replicas.chunk_by(|a, b| a.branch == b.branch);
-        let branches: BTreeSet<_> = by_branch.map(|replicas| replicas[0].branch).collect();
         drive.on_mounted(now, mount);
-        for branch in branches {
-            if let Some((epoch, _)) = drive.stored_epoch(branch) {
-                leases.record_epoch(branch, epoch);
-            }
+        for (branch, epoch) in drive.store().epochs() {
+            leases.record_epoch(branch, epoch);
         }
         if let Some((index, replicas)) = self.deferred_deletes.remove(&id) {
             drive.send(outbox, store::Event::Delete { replicas, index });

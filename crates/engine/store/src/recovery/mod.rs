@@ -81,6 +81,8 @@ pub(crate) struct Recovery {
     copy: u8,
     replayed_bytes: u64,
     replayed_batches: u64,
+    /// The replicas that the replay has listed.
+    replicas: Vec<proto::control::StoredReplica>,
     /// The error of the last unreadable page.
     errno: Option<i32>,
 }
@@ -104,6 +106,7 @@ impl Recovery {
             copy: 0,
             replayed_bytes: 0,
             replayed_batches: 0,
+            replicas: Vec::new(),
             errno: None,
         }
     }
@@ -217,13 +220,13 @@ impl Recovery {
             Stage::Replay(replay, _) if self.on_loss == OnLoss::Skip => {
                 // A failed step has consumed the layer or batch that caused it, so this loop ends. Salvage
                 // never advances the checkpoint that `commit` prepares, and so writes nothing.
-                while replay.step(store) != Ok(Progress::Finished) {}
+                while replay.step(store, &mut self.replicas) != Ok(Progress::Finished) {}
                 self.commit(store);
                 return Ok(Progress::Finished);
             }
             Stage::Replay(replay, time) if *time <= store.cx.now => {
                 *time = store.cx.now + STEP_INTERVAL;
-                if replay.step(store)? == Progress::Finished {
+                if replay.step(store, &mut self.replicas)? == Progress::Finished {
                     // After a process crash, the superblock and the batches may be only in the drive's cache.
                     // They must be durable before anything that they have replaced is overwritten.
                     self.stage = Stage::Flush;
@@ -296,7 +299,7 @@ impl Recovery {
     }
 
     /// Announces the mount.
-    pub fn finish(&self, cx: &mut Context) {
+    pub fn finish(self, cx: &mut Context) {
         assert!(cx.is_replayed, "guests would read from an incomplete table");
 
         cx.phase = Phase::Running;
@@ -305,7 +308,7 @@ impl Recovery {
             drive: *drive,
             capacity: layout.capacity(),
             mounts: superblock.mounts.to_vec(),
-            replicas: records.held_replicas(),
+            replicas: self.replicas,
             in_doubt: records.branches_in_doubt(),
             replayed_bytes: self.replayed_bytes,
             same_boot: superblock.trusted,

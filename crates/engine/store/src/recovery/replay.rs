@@ -2,6 +2,8 @@
 //!
 //! The record slots are replayed first, so layers and entries of deleted replicas can be skipped. The checkpoint's
 //! layers and the zero markers are then linked into their chains, and the other entries go through [`crate::write::apply`] again.
+//! A last pass lists the replicas. No event can change a record between two steps, because a mounting store refuses
+//! requests and ignores metad's orders.
 
 use crate::event::{Failure, Source};
 use crate::format::entry::{self, Entry, FLAG_LARGE, FLAG_LAYER, KIND_SLOT, KIND_WATERMARKS};
@@ -15,9 +17,11 @@ use crate::space::markers::extents_in_window;
 use crate::store::Store;
 use crate::table::{Filter, MarkerState};
 use arrayvec::ArrayVec;
+use proto::control::StoredReplica;
 use proto::record::RawRecord;
-use proto::{Generation, Map, Watermarks};
-use std::collections::BTreeMap;
+use proto::work::step_size;
+use proto::{BranchId, ChunkIndex, Generation, Map, Watermarks};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The effort of one step, which takes about a millisecond. The first entry of a chain costs 1.
 const STEP: usize = 2048;
@@ -37,8 +41,10 @@ pub(crate) struct Replay {
     created_by: Map<SlotIndex, EntryId>,
     next_layer: LayerId,
     /// The replica, generation and number of each window of zero markers that is not in the table yet.
-    windows: std::vec::IntoIter<(ReplicaIndex, Generation, u32)>,
+    windows: BTreeSet<(ReplicaIndex, Generation, u32)>,
     links: std::vec::IntoIter<Link>,
+    /// The replicas that the last pass has yet to visit.
+    unlisted: BTreeMap<(BranchId, ChunkIndex), ReplicaIndex>,
 }
 
 impl Replay {
@@ -84,8 +90,9 @@ impl Replay {
             changed,
             created_by,
             next_layer: LayerId(0),
-            windows: Vec::new().into_iter(),
+            windows: BTreeSet::new(),
             links: links.into_iter(),
+            unlisted: BTreeMap::new(),
         };
         (replay, records)
     }
@@ -93,25 +100,26 @@ impl Replay {
     /// Continues to rebuild the records.
     fn restore_records(&mut self, records: &mut Records) -> Progress {
         let Some(restore) = &mut self.restore else { return Progress::Finished };
-        if !restore.step(records, STEP) {
+        if !restore.step(records, step_size(STEP)) {
             return Progress::Unfinished;
         }
+        self.windows = std::mem::take(&mut restore.restored_markers);
+        self.unlisted = std::mem::take(&mut restore.restored_replicas);
         self.restore = None;
 
         // The mount's checkpoint frees the journal, so it must log the slots that the journal has changed.
         for slot in self.changed.drain(..) {
             records.mark_dirty(slot);
         }
-
-        let windows = records.replicas().flat_map(|(index, replica)| {
-            replica.markers.keys().map(move |(generation, number)| (index, *generation, *number))
-        });
-        self.windows = Vec::from_iter(windows).into_iter();
         Progress::Finished
     }
 
-    /// Performs one step. Salvage may continue after a failure.
-    pub fn step(&mut self, store: &mut Store) -> Result<Progress, Failure> {
+    /// Performs one step. The last steps fill `replicas`, sorted by branch and chunk. Salvage may continue after a failure.
+    pub fn step(
+        &mut self,
+        store: &mut Store,
+        replicas: &mut Vec<StoredReplica>,
+    ) -> Result<Progress, Failure> {
         if self.restore_records(&mut store.cx.disk_mut().records) == Progress::Unfinished {
             return Ok(Progress::Unfinished);
         }
@@ -128,12 +136,14 @@ impl Replay {
             self.next_layer = LayerId::NONE;
 
             // The markers come from the replayed records, so they already include the journal's changes.
-            if let Some((replica, generation, number)) = self.windows.next() {
+            if let Some((replica, generation, number)) = self.windows.pop_first() {
                 work += SEARCH_EFFORT * load_markers(store, replica, generation, number);
                 continue;
             }
 
-            let Some(link) = self.links.next() else { return Ok(Progress::Finished) };
+            let Some(link) = self.links.next() else {
+                return Ok(self.list_replicas(&mut store.cx.disk_mut().records, replicas));
+            };
             let mut payload = link.payload.iter().flat_map(|pages| pages.iter());
             for (index, Entry { raw, .. }) in
                 link.entries.iter().enumerate().filter(|(_, entry)| !is_record(&entry.raw))
@@ -150,6 +160,16 @@ impl Replay {
             }
         }
         Ok(Progress::Unfinished)
+    }
+
+    /// Continues the last pass. It must follow the journal, whose entries raise the replicas' versions.
+    fn list_replicas(&mut self, records: &mut Records, replicas: &mut Vec<StoredReplica>) -> Progress {
+        replicas.reserve(self.unlisted.len());
+        for _ in 0..step_size(STEP) {
+            let Some((_, replica)) = self.unlisted.pop_first() else { return Progress::Finished };
+            replicas.push(records.on_replica_replayed(replica));
+        }
+        Progress::Unfinished
     }
 
     /// Gives a layer of the checkpoint its replica and its pages, or removes it if the replica is gone. Returns the effort.

@@ -341,16 +341,20 @@ impl Records {
         for (_, branch) in &mut self.branches {
             branch.in_doubt = branch.record.clear_seq < doubt_at;
             branch.uncompared = branch.record.compared_seq < unclean_at;
-            branch.newest_at_mount = branch.record.watermarks.committed;
-            let last_sealed = Generation(branch.record.retention.first_unsealed.0.saturating_sub(1));
-            Unit::Chunk.count(branch.replicas.len());
-            for index in branch.replicas.values() {
-                let Replica { newest, record, .. } = &mut self.replicas[index.index()];
-                branch.newest_at_mount = branch.newest_at_mount.max(*newest);
-                // A crash can leave the replica's record several lists ahead of the branch's.
-                record.complete_through = record.complete_through.min(last_sealed);
-            }
+            branch.newest_at_mount = branch.newest_at_mount.max(branch.record.watermarks.committed);
         }
+    }
+
+    /// Completes the mount of a replica whose layers and journal entries are all replayed, and returns its identity.
+    pub fn on_replica_replayed(&mut self, index: ReplicaIndex) -> StoredReplica {
+        Unit::Chunk.count(1);
+        let Replica { branch, newest, record, .. } = &mut self.replicas[index.index()];
+        let branch = &mut self.branches[branch.index()];
+        branch.newest_at_mount = branch.newest_at_mount.max(*newest);
+        // A crash can leave the replica's record several lists ahead of the branch's.
+        let last_sealed = Generation(branch.record.retention.first_unsealed.0.saturating_sub(1));
+        record.complete_through = record.complete_through.min(last_sealed);
+        StoredReplica { branch: record.branch, chunk: record.chunk, incarnation: record.incarnation }
     }
 
     /// Makes a replica the target of a resync attempt, replacing any earlier attempt.
@@ -444,7 +448,7 @@ impl Records {
         let slot = self.free.pop().expect("the caller checked that a slot is free");
         self.insert_replica(record, slot);
     }
-    fn insert_replica(&mut self, record: ReplicaRecord, slot: SlotIndex) {
+    fn insert_replica(&mut self, record: ReplicaRecord, slot: SlotIndex) -> ReplicaIndex {
         Unit::Chunk.count(1);
         let branch = self.by_branch[&record.branch];
         let key = (record.branch, record.chunk);
@@ -466,6 +470,7 @@ impl Records {
         self.branches[branch.index()].replicas.insert(key.1, index);
         self.owners[slot.index()] = Owner::Replica(index);
         self.set_complete(index, is_complete);
+        index
     }
 
     /// Sets whether a replica holds every retained view that is sealed.
@@ -704,19 +709,20 @@ impl Records {
     }
 
     /// Restores a window of zero markers, unless its replica is missing, or it is empty or a
-    /// duplicate.
-    fn insert_markers(&mut self, stored: &ZeroWindow, slot: SlotIndex) {
-        let Some(index) = self.replica_index(stored.branch, stored.chunk) else { return };
+    /// duplicate. Returns the replica that has received it.
+    fn insert_markers(&mut self, stored: &ZeroWindow, slot: SlotIndex) -> Option<ReplicaIndex> {
+        let index = self.replica_index(stored.branch, stored.chunk)?;
         let replica = self.replica_mut(index);
         let key = (stored.generation, stored.window);
         if replica.record.incarnation != stored.incarnation
             || replica.markers.contains_key(&key)
             || stored.bits == ZeroBits::default()
         {
-            return;
+            return None;
         }
         replica.markers.insert(key, MarkerWindow { slot, bits: stored.bits, version: stored.version });
         self.owners[slot.index()] = Owner::Markers(index, stored.generation, stored.window);
+        Some(index)
     }
 
     /// Restores a retention window, unless its branch is missing, or it is empty or a duplicate.
@@ -734,12 +740,19 @@ impl Records {
 
 /// Rebuilds the records of a drive from its replayed slots, in steps. It empties the slots whose branch or replica is
 /// missing, which a crash in the middle of a deletion can leave behind.
+#[derive(Default)]
 pub(crate) struct Restore {
     unread: BTreeMap<SlotIndex, Slot>,
     /// Two replicas of one chunk should be impossible. If it happens, the newer incarnation comes first, and wins.
     replicas: BTreeMap<(Reverse<Incarnation>, SlotIndex), ReplicaRecord>,
     windows: BTreeMap<SlotIndex, RetentionWindow>,
     markers: BTreeMap<SlotIndex, ZeroWindow>,
+    /// The free list is complete from this slot on. `None` until all records are restored.
+    swept_from: Option<SlotIndex>,
+    /// The replicas that have been restored.
+    pub restored_replicas: BTreeMap<(BranchId, ChunkIndex), ReplicaIndex>,
+    /// The replica, generation and number of each window of zero markers that has been restored.
+    pub restored_markers: BTreeSet<(ReplicaIndex, Generation, u32)>,
 }
 
 impl Restore {
@@ -747,10 +760,7 @@ impl Restore {
     pub fn new(unread: BTreeMap<SlotIndex, Slot>, count: u32) -> (Restore, Records) {
         let mut records = Records::default();
         records.grow(count);
-        (
-            Restore { unread, replicas: BTreeMap::new(), windows: BTreeMap::new(), markers: BTreeMap::new() },
-            records,
-        )
+        (Restore { unread, ..Restore::default() }, records)
     }
 
     /// Handles about `effort` slots or retained generations. Returns true once the records are complete.
@@ -766,22 +776,44 @@ impl Restore {
                 self.read(records, index, slot);
             } else if let Some(((_, index), replica)) = self.replicas.pop_first() {
                 let known = records.by_branch.contains_key(&replica.branch);
-                if known && !records.by_chunk.contains_key(&(replica.branch, replica.chunk)) {
-                    records.insert_replica(replica, index);
+                let key = (replica.branch, replica.chunk);
+                if known && !records.by_chunk.contains_key(&key) {
+                    self.restored_replicas.insert(key, records.insert_replica(replica, index));
                 }
             } else if let Some((index, window)) = self.windows.pop_first() {
                 work += window.retained.count();
                 records.insert_window(&window, index);
             } else if let Some((index, window)) = self.markers.pop_first() {
-                records.insert_markers(&window, index);
-            } else {
-                records.remove_empty_branches();
-                let Records { owners, free, stored, dirty, .. } = records;
-                free.retain(|slot| owners[slot.index()] == Owner::Free);
-                stored.retain(|slot, _| owners[slot.index()] != Owner::Free || !dirty.insert(slot.0));
+                let replica = records.insert_markers(&window, index);
+                self.restored_markers
+                    .extend(replica.map(|replica| (replica, window.generation, window.window)));
+            } else if self.sweep(records) {
                 return true;
             }
         }
+        false
+    }
+
+    /// Extends the free list down to the next stored slot, and empties that slot if it has no owner. Returns true once
+    /// the list is complete.
+    fn sweep(&mut self, records: &mut Records) -> bool {
+        let end = self.swept_from.unwrap_or_else(|| {
+            records.remove_empty_branches();
+            records.free.clear();
+            SlotIndex(records.slots())
+        });
+        let stored = records.stored.range(..end).next_back().map(|(slot, _)| *slot);
+        let first_empty = stored.map_or(0, |slot| slot.0 + 1);
+        records.free.extend((first_empty..end.0).rev().map(SlotIndex));
+
+        let Some(slot) = stored else { return true };
+        Unit::Item.count(1);
+        if records.owners[slot.index()] == Owner::Free {
+            records.stored.remove(&slot);
+            records.mark_dirty(slot);
+            records.free.push(slot);
+        }
+        self.swept_from = Some(slot);
         false
     }
 

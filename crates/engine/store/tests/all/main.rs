@@ -4,5 +4,6 @@
 mod common;
 mod costs;
 mod mount;
+mod step_costs;
 mod views;
 mod walk;
