@@ -64,10 +64,8 @@ pub const READER_EPOCH: crate::ids::Epoch = crate::ids::Epoch(0);
 
 /// The size of a frame header in bytes.
 pub const FRAME_HEADER: usize = 128;
-/// The maximum size of a frame body in bytes. The largest body is a part of a fence report.
+/// The maximum size of a frame body in bytes.
 pub const FRAME_BODY_MAX: usize = 16 << 20;
-/// The maximum number of runs in one part of a fence report. A run takes less than 30 bytes.
-pub const REPORT_RUNS_MAX: usize = 1 << 18;
 /// The maximum size of a frame payload in bytes, and therefore of the data in one read reply.
 pub const FRAME_PAYLOAD_MAX: usize = 1 << 20;
 

@@ -27,6 +27,7 @@ use crate::read::{MEDIA_ERRORS, Purpose, ReadJob, Reader};
 use crate::recovery::{MountParams, OnLoss, Progress, Recovery};
 use crate::replica::admin::{self, Tombstones};
 use crate::replica::deletion::Deleter;
+use crate::replica::report::FenceReports;
 use crate::replica::retention;
 use crate::space::allocator::Allocator;
 use crate::space::reclaim::Reclaimer;
@@ -61,6 +62,7 @@ pub struct Store {
     pub(crate) checkpointer: Checkpointer,
     pub(crate) waiting: WaitingRoom,
     pub(crate) describer: Describer,
+    pub(crate) fence_reports: FenceReports,
     pub(crate) cleaner: Cleaner,
     pub(crate) collector: GarbageCollector,
     pub(crate) scrubber: Scrubber,
@@ -101,6 +103,7 @@ impl Store {
             map_memory: proto::limits::MAP_BYTES_DEFAULT,
             waiting: WaitingRoom::default(),
             describer: Describer::default(),
+            fence_reports: FenceReports::default(),
             cleaner: Cleaner::default(),
             watermarks: WatermarkWriter::default(),
             allocator: Allocator::new(),
@@ -231,7 +234,10 @@ impl Store {
             let has_work = cx.intake.has_queued() || cx.is_backlog_due();
             next = next.min(if has_work { cx.now } else { self.watermarks.deadline() });
         }
-        next.min(cx.flusher.deadline()).min(self.background_timer.deadline())
+        // A report can begin during guest I/O, which does not set the background timer.
+        next.min(self.fence_reports.deadline())
+            .min(cx.flusher.deadline())
+            .min(self.background_timer.deadline())
     }
 
     /// Returns the earliest timer of the background parts of a mounted store.
@@ -282,6 +288,7 @@ impl Store {
         self.reclaimer.advance(&mut self.cx, &self.allocator);
         self.admit_unblocked();
         self.advance_deletions();
+        self.fence_reports.advance(&mut self.cx);
         self.advance_descriptions();
         let Store { cx, allocator, reader, reporter, .. } = self;
         self.collector.advance(cx, &mut Deps { allocator, reader, reporter });
@@ -445,7 +452,7 @@ impl Store {
         self.watermarks.on_flushed(disk);
         let flushed = disk.journal.flushed();
         while let Some(response) = cx.flusher.pop_deferred(flushed) {
-            admin::respond(cx, response);
+            admin::respond(cx, &mut self.fence_reports, response);
         }
 
         // A layer gets another number with its home, so the reclaimer has lost track of these.

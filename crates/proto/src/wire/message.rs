@@ -485,12 +485,11 @@ pub struct FenceReport {
     pub uncompared: bool,
     /// The watermarks that the drive has stored.
     pub watermarks: Watermarks,
-    /// The extents that were written, discarded or resynced above the durable watermark. One report has at
-    /// most [`REPORT_RUNS_MAX`](crate::limits::REPORT_RUNS_MAX) runs.
+    /// The extents that were written, discarded or resynced above the durable watermark.
     pub runs: Vec<ReportedRun>,
-    /// Whether another part of the report follows. The fields other than `runs` are valid in the last part.
+    /// Whether another part of the report follows. The fields other than `runs` and `chunks` are valid in the last part.
     pub more: bool,
-    /// The branch's replicas on this drive.
+    /// The branch's replicas on this drive. Each is listed in one part.
     pub chunks: Vec<(ChunkIndex, Incarnation)>,
     /// The number of extents on the drive that are free or about to be freed. A fence cancels all credits, so
     /// the session must request new ones.

@@ -10,19 +10,17 @@ use crate::event::{Effect, Source};
 use crate::format::slot::{BranchRecord, ReplicaRecord, RetentionRecord};
 use crate::ids::ReplicaIndex;
 use crate::replica::records::{AttemptState, BlockSet, Branch, Replica};
+use crate::replica::report::FenceReports;
 use crate::state::Disk;
 use crate::store::Store;
-use crate::table::TableEntry;
 use crate::write::intake::BlockedRequest;
 use crate::write::op::{Completion, Deferred, Op, ReplyTo};
 use proto::bugs::Bug;
 use proto::control::StoredReplica;
-use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, NAME_MAX, REPORT_RUNS_MAX};
-use proto::message::{
-    BranchInfo, ChunkRecord, FenceReport, Occupancy, Reply, ReportedRun, Request, ResyncAttempt, Scope,
-};
+use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, NAME_MAX};
+use proto::message::{BranchInfo, ChunkRecord, Occupancy, Reply, Request, ResyncAttempt, Scope};
 use proto::{
-    BranchId, ChunkIndex, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Relink, Version,
+    BranchId, ChunkIndex, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Relink,
 };
 use std::collections::BTreeSet;
 
@@ -393,7 +391,7 @@ fn configure(
 }
 
 /// Sends a response whose journal entry has been flushed.
-pub(crate) fn respond(cx: &mut Context, response: Deferred) {
+pub(crate) fn respond(cx: &mut Context, reports: &mut FenceReports, response: Deferred) {
     match response {
         Deferred::Done(to) => cx.reply(to, Reply::Done),
         Deferred::RetentionApplied { branch, index } => {
@@ -416,12 +414,7 @@ pub(crate) fn respond(cx: &mut Context, response: Deferred) {
             }
             cx.reply(to, Reply::Done);
         }
-        Deferred::Report { to, fence } => match fence_report(cx.disk(), to.branch, fence) {
-            Some(report) => split_report(report, REPORT_RUNS_MAX)
-                .into_iter()
-                .for_each(|part| cx.reply(to, Reply::FenceReport(part))),
-            None => cx.refuse(to, Refusal::UnknownReplica, Version::ZERO),
-        },
+        Deferred::Report { to, fence } => reports.begin(cx, to, fence),
     }
 }
 
@@ -432,88 +425,4 @@ fn occupancy(disk: &Disk, branch: BranchId, (chunk, incarnation): (ChunkIndex, I
     let replica = disk.records.replica(index);
     let is_empty = replica.index.entry_count() == 0 && replica.markers.is_empty();
     if is_empty { Occupancy::Empty } else { Occupancy::Occupied }
-}
-
-/// Builds the response to a fence. It lists the extents changed above the durable watermark, which are the
-/// only ones in which in-sync replicas can differ. Returns `None` if the branch has been deleted.
-fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport> {
-    let branch = disk.records.branch(branch)?;
-    let in_doubt = branch.in_doubt;
-    let watermarks = branch.record.watermarks;
-    let mut runs: Vec<ReportedRun> = Vec::new();
-    let mut chunks = Vec::new();
-    for (&chunk, &index) in &branch.replicas {
-        let replica = disk.records.replica(index);
-        chunks.push((chunk, replica.record.incarnation));
-        // A 1 TiB volume has 16 million extents, and few of its chunks were written since the last flush.
-        if replica.newest <= watermarks.durable {
-            continue;
-        }
-        let oldest = replica.index.first_generation_after(watermarks.durable);
-        for (extent, newest) in replica.index.changed_after(watermarks.durable) {
-            let recent = disk.table.walk(newest).take_while(|(_, entry)| entry.generation >= oldest);
-            for (_, TableEntry { generation, version, .. }) in recent {
-                match runs.last_mut() {
-                    _ if version <= watermarks.durable => {}
-                    Some(run)
-                        if (run.chunk, run.generation, run.version, run.first + run.count)
-                            == (chunk, generation, version, extent) =>
-                    {
-                        run.count += 1
-                    }
-                    _ => runs.push(ReportedRun { chunk, first: extent, count: 1, generation, version }),
-                }
-            }
-        }
-    }
-    let free_extents = disk.free_extents();
-    Some(FenceReport {
-        fence,
-        in_doubt,
-        uncompared: branch.uncompared,
-        watermarks,
-        runs,
-        more: false,
-        chunks,
-        free_extents,
-    })
-}
-
-/// Splits a report into frames of at most `limit` runs and chunks. Only the last frame lists the chunks.
-fn split_report(mut report: FenceReport, limit: usize) -> Vec<FenceReport> {
-    let mut parts = vec![];
-    while !report.runs.is_empty() && report.runs.len() + report.chunks.len() > limit {
-        let rest = report.runs.split_off(report.runs.len().min(limit));
-        let runs = std::mem::replace(&mut report.runs, rest);
-        let head = FenceReport { runs, more: true, chunks: vec![], ..report };
-        parts.push(head);
-    }
-    parts.push(report);
-    parts
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_large_report_is_split_into_frames() {
-        let run = |first| ReportedRun {
-            chunk: ChunkIndex(0),
-            first,
-            count: 1,
-            generation: Generation(1),
-            version: Version::ZERO,
-        };
-        let chunks = vec![(ChunkIndex(0), Incarnation(1)); 3];
-        let report =
-            FenceReport { fence: 7, runs: (0..10).map(run).collect(), chunks, ..FenceReport::default() };
-        let all = split_report(report.clone(), 4);
-        assert_eq!(all.iter().map(|p| p.runs.len()).collect::<Vec<_>>(), [4, 4, 2, 0]);
-        assert_eq!(all.iter().map(|p| p.more).collect::<Vec<_>>(), [true, true, true, false]);
-        assert!(all.iter().all(|p| p.fence == 7));
-        assert_eq!(all.iter().flat_map(|p| p.runs.clone()).collect::<Vec<_>>(), report.runs);
-        assert_eq!(all[3].chunks, report.chunks);
-        assert_eq!(split_report(report.clone(), 13), [report]);
-    }
 }

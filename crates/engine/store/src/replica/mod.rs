@@ -6,5 +6,6 @@ pub mod deletion;
 pub mod describe;
 pub mod manifest;
 pub mod records;
+pub mod report;
 pub mod retention;
 pub mod waiting;

@@ -52,6 +52,11 @@ impl ExtentIndex {
         self.entry_count
     }
 
+    /// Returns the number of leaves that a search of the whole replica examines.
+    pub fn leaf_count(&self) -> usize {
+        self.leaves.len()
+    }
+
     /// Returns the generation and logical extent of all entries.
     pub fn levels(&self) -> &LevelSet {
         &self.levels
@@ -93,8 +98,8 @@ impl ExtentIndex {
     }
 
     /// Like [`ExtentIndex::range`], for the chains that may have a version above `version`.
-    pub fn changed_after(&self, version: Version) -> impl Iterator<Item = (u32, LayerId)> + '_ {
-        self.select(0, u32::MAX, move |leaf| leaf.newest > version)
+    pub fn changed_after(&self, version: Version, from: u32) -> impl Iterator<Item = (u32, LayerId)> + '_ {
+        self.select(from, u32::MAX, move |leaf| leaf.newest > version)
     }
 
     fn select(

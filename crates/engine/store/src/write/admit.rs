@@ -320,6 +320,7 @@ impl Store {
 
         self.waiting.on_source_closed(source);
         self.describer.on_source_closed(source);
+        self.fence_reports.on_source_closed(source);
         self.allocator.on_source_closed(cx, source);
         self.end_attempts(|_, attempt| attempt.source == source);
     }

@@ -277,7 +277,7 @@ impl Store {
                 Completion::AfterFlush(responses) => {
                     for response in responses {
                         if matches!(response, Deferred::Report { .. }) && Bug::EpochUnflushed.fires() {
-                            admin::respond(&mut self.cx, response);
+                            admin::respond(&mut self.cx, &mut self.fence_reports, response);
                         } else {
                             self.cx.flusher.defer(seq, response);
                         }

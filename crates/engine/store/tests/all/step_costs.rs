@@ -1,6 +1,8 @@
 //! Bounds the largest step of the operations that visit all replicas, and interrupts them between two steps.
 
 use crate::views::bench::{Bench, scope_of};
+use proto::message::{FenceReport, Reply, Request, Scope};
+use proto::work::ShortSteps;
 use proto::*;
 use store::{Effect, Event};
 
@@ -55,5 +57,72 @@ fn a_mount_finds_all_replicas_and_free_slots_in_bounded_steps() {
             |effect: &Effect| matches!(effect, Effect::Mounted(info) if info.replicas == replicas);
         assert!(bench.effects().iter().any(lists_all));
         assert_eq!(bench.store.usage().replicas_left, replicas_left);
+    }
+}
+
+/// Sends a fence whose token is its epoch, and runs the store until the fence is flushed.
+fn fence(bench: &mut Bench, epoch: u32) {
+    let scope = Scope { epoch: Epoch(epoch), ..scope_of(LARGE.0, 0) };
+    bench.submit(epoch.into(), scope, Request::Fence { number: 1, holder: NodeId(2), size: 1 << 40 });
+    bench.event(Event::IterationEnd);
+    bench.advance(Span::micros(1));
+}
+
+/// Joins the parts of a report. `more` is set if the last part is missing.
+fn report(effects: &[Effect], token: u64) -> FenceReport {
+    let mut whole = FenceReport { more: true, ..FenceReport::default() };
+    for effect in effects {
+        if let Effect::Reply { frame, .. } = effect
+            && let Reply::FenceReport(part) = &frame.reply
+            && frame.token == token
+        {
+            assert!(whole.more, "a part follows the last one");
+            whole.runs.extend_from_slice(&part.runs);
+            whole.chunks.extend_from_slice(&part.chunks);
+            whole.more = part.more;
+        }
+    }
+    whole
+}
+
+#[test]
+fn a_fence_is_answered_in_bounded_steps() {
+    for chunks in CHUNK_COUNTS {
+        let mut bench = created(chunks);
+        bench.submit_write(scope_of(LARGE.0, chunks - 1), 1, 1, 0);
+        rest(&mut bench);
+        fence(&mut bench, 2);
+        bench.advance(Span::secs(1));
+        assert_bounded(&bench);
+        let whole = report(&bench.effects(), 2);
+        assert!(!whole.more);
+        assert!(whole.chunks.iter().map(|(chunk, _)| chunk.0).eq(0..chunks));
+        assert_eq!(Vec::from_iter(whole.runs.iter().map(|run| run.chunk.0)), [chunks - 1]);
+    }
+}
+
+#[test]
+fn a_report_survives_a_late_write_a_deletion_and_another_fence() {
+    let mut bench = created(2);
+    for seq in 0..32 {
+        bench.submit_write(scope_of(LARGE.0, seq / 16), 1, (seq + 1).into(), seq % 16 * 16);
+    }
+    rest(&mut bench);
+    let _short_steps = ShortSteps::enable();
+    fence(&mut bench, 2);
+    let mut effects = bench.effects();
+    let begun = report(&effects, 2);
+    assert!(begun.more && !begun.runs.is_empty());
+
+    bench.submit_write(scope_of(LARGE.0, 1), 1, 33, 20 * 16);
+    delete(&mut bench, 0);
+    fence(&mut bench, 3);
+    bench.advance(Span::secs(1));
+    effects.extend(bench.effects());
+    for token in [2, 3] {
+        let whole = report(&effects, token);
+        assert!(!whole.more);
+        assert_eq!(whole.chunks, [(ChunkIndex(1), held(1).incarnation)]);
+        assert!(whole.runs.iter().filter(|run| run.chunk.0 == 1).map(|run| run.first).eq(0..16));
     }
 }

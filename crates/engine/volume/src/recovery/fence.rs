@@ -16,7 +16,9 @@ use crate::rpc::{MetaPurpose, Purpose, backoff};
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::message::{FenceReport, ReportedRun, Request};
+use proto::work::Unit;
 use proto::{ChunkIndex, Incarnation, Refusal, Span, Time};
+use std::collections::BTreeSet;
 
 /// The delay after a drive has refused a fence.
 const REFUSED_RETRY: Span = Span::millis(200);
@@ -30,7 +32,9 @@ struct Fenced {
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
     /// The replicas that the drive has, in order.
-    present: Vec<(ChunkIndex, Incarnation)>,
+    present: BTreeSet<(ChunkIndex, Incarnation)>,
+    /// The replicas received so far. They become `present` only when the report is complete.
+    listed: BTreeSet<(ChunkIndex, Incarnation)>,
     /// The next chunk to look for in `present`, until all have been checked.
     check_from: Option<ChunkIndex>,
     /// When the report becomes old enough to need a confirmation. `None` once it has been confirmed.
@@ -88,6 +92,7 @@ impl Recovery {
         if needed && possible && !cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Fence)) {
             // A lost connection may have left the first part of a report here. The drive sends all of it again.
             self.drives[drive].runs.clear();
+            self.drives[drive].listed.clear();
 
             let number = self.restarts + 1;
             let holder = cx.local_node;
@@ -105,11 +110,14 @@ impl Recovery {
         }
 
         self.drives[drive].runs.append(&mut report.runs);
+        Unit::Chunk.count(report.chunks.len());
+        self.drives[drive].listed.extend(std::mem::take(&mut report.chunks));
         if report.more {
             return false;
         }
 
-        self.check_replicas(drive, std::mem::take(&mut report.chunks));
+        let present = std::mem::take(&mut self.drives[drive].listed);
+        self.check_replicas(drive, present);
         // The report overrides the handshake. A doubt that is already known must not begin another episode.
         if !report.in_doubt {
             cx.peers.end_doubt(drive);
@@ -128,15 +136,14 @@ impl Recovery {
     pub fn fence_refused(&mut self, cx: &mut Context, drive: DriveIx, refusal: Refusal) {
         match refusal {
             // The drive has no record of the branch. An emptied drive must never be read as zeroes.
-            Refusal::UnknownReplica => self.check_replicas(drive, Vec::new()),
+            Refusal::UnknownReplica => self.check_replicas(drive, BTreeSet::new()),
             Refusal::NoDrive => cx.peers.set_serving(cx.now, drive, false),
             _ => {}
         }
         cx.peers.back_off(drive, cx.now + REFUSED_RETRY);
     }
 
-    fn check_replicas(&mut self, drive: DriveIx, mut present: Vec<(ChunkIndex, Incarnation)>) {
-        present.sort_unstable();
+    fn check_replicas(&mut self, drive: DriveIx, present: BTreeSet<(ChunkIndex, Incarnation)>) {
         self.drives[drive].present = present;
         self.drives[drive].check_from = Some(ChunkIndex(0));
     }
@@ -159,7 +166,7 @@ impl Recovery {
                 }
                 // A record of another incarnation is the leftover of an earlier replica, and does not count.
                 if let Some(replica) = cx.members[chunk].in_sync_on(drive)
-                    && fenced.present.binary_search(&(chunk, replica.location.incarnation)).is_err()
+                    && !fenced.present.contains(&(chunk, replica.location.incarnation))
                 {
                     missing.push((chunk, replica.slot));
                 }

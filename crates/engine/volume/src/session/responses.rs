@@ -129,6 +129,7 @@ impl Session {
             (Purpose::Fence, Reply::FenceReport(report)) => {
                 if report.more {
                     cx.rpc.restore(token, call);
+                    cx.rpc.restart_timeout(cx.now, token);
                 }
                 if self.recovery.add_report(cx, drive, report) {
                     self.credits.invalidate(drive);

@@ -476,8 +476,16 @@ impl World {
         let disk = &mut self.nodes.get_mut(&node_id).unwrap().drives[i];
         disk.fencing = None;
         disk.epoch = disk.epoch.max(epoch);
-        let report = disk.report(number);
+        let mut report = disk.report(number);
         let drive = disk.id;
+        // A store lists this many replicas in one part.
+        while report.chunks.len() > 4096 {
+            let chunks = report.chunks.drain(..4096).collect();
+            let part =
+                proto::message::FenceReport { fence: number, more: true, chunks, ..Default::default() };
+            let reply = Reply::FenceReport(part);
+            self.queue_reply(newer, node_id, ReplyFrame { token, branch: BRANCH, drive, reply });
+        }
         let reply = Reply::FenceReport(report);
         self.queue_reply(newer, node_id, ReplyFrame { token, branch: BRANCH, drive, reply });
     }
