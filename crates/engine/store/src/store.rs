@@ -142,7 +142,7 @@ impl Store {
             Event::Fail(failure) => self.cx.fail(failure),
             Event::Delete { replicas, index } => self.on_delete(replicas, index),
             Event::IterationEnd | Event::Wake => self.cx.intake.request_seal(),
-            Event::Retention(list) => retention::apply(&mut self.cx, &mut self.collector, &list),
+            Event::Retention(list) => retention::apply(&mut self.cx, &mut self.collector, list),
             Event::FullThreshold { percent } => self.allocator.set_full_percent(percent),
             Event::Device(settings) => {
                 self.watchdog.set_timeout(settings.io_timeout);

@@ -11,6 +11,7 @@ use crate::format::slot::{BranchRecord, ReplicaRecord, RetentionRecord};
 use crate::ids::ReplicaIndex;
 use crate::replica::records::{AttemptState, BlockSet, Branch, Replica};
 use crate::replica::report::FenceReports;
+use crate::replica::retention::abandon_review;
 use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::BlockedRequest;
@@ -280,6 +281,7 @@ impl Store {
             *cx.disk().records.replica(replica);
         // The branch is deleted with its last replica, and must not take its outstanding responses with it.
         if cx.disk().records.branch_of(replica).replicas.len() == 1 {
+            abandon_review(cx, replica);
             cx.queue_whole_backlog(branch);
             self.allocator.revoke_branch_credits(cx.disk_mut().records.branch_of_mut(replica));
         }

@@ -40,6 +40,8 @@ pub struct Branch {
     pub incomplete: BTreeSet<ChunkIndex>,
     /// An upper bound for the incarnations of the complete ones.
     pub newest_complete: Incarnation,
+    /// While the newest retention list may still demote replicas, the complete ones count only up to this generation.
+    pub review_limit: Option<Generation>,
     /// Extents granted to the branch's session and not used yet.
     pub credits: u64,
     /// The connection and session that hold the credits. The credits are revoked when that connection closes.
@@ -61,6 +63,12 @@ impl Branch {
     /// Returns true if a retention list has been applied. A volume without snapshots has none.
     pub fn has_list(&self) -> bool {
         self.record.retention.index.0 > 0
+    }
+
+    /// Returns the generation up to which the complete replicas hold every retained view.
+    pub fn complete_through(&self) -> Generation {
+        let last_sealed = Generation(self.record.retention.first_unsealed.0.saturating_sub(1));
+        self.review_limit.unwrap_or(last_sealed)
     }
 
     /// Returns true if a volume reads the head, which is assumed as long as there is no retention list.
@@ -430,6 +438,7 @@ impl Records {
             replicas: BTreeMap::new(),
             incomplete: BTreeSet::new(),
             newest_complete: Incarnation(0),
+            review_limit: None,
             credits: 0,
             credit_holder: (Source(0), Epoch(0)),
             last_credit_request: Time::ZERO,

@@ -12,23 +12,24 @@
 //! - A withdrawn view is never retained again.
 //! - The `first_unsealed` and `head` generations never decrease.
 //! - A list does not affect generations from its `head` on, or replicas placed after it was issued.
+//! - No replica gains a view from a list until the [`Review`] has demoted all those for which the list does not vouch.
 
 use crate::background::gc::GarbageCollector;
 use crate::context::{Context, Phase};
 use crate::event::Effect;
 use crate::format::slot::RetentionRecord;
 use crate::ids::ReplicaIndex;
-use crate::replica::records::Branch;
+use crate::replica::records::{Branch, Records};
 use crate::state::Disk;
 use crate::write::op::{Completion, Deferred};
 use proto::bugs::Bug;
-use proto::work::Unit;
+use proto::work::{Unit, step_size};
 use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, RetentionList};
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 
-/// The incomplete replicas that one step examines.
-const PROMOTIONS_PER_STEP: usize = 256;
+/// The replicas that one step of a review examines.
+const REPLICAS_PER_STEP: usize = 256;
 
 /// Returns the retained generations after applying `retention`.
 ///
@@ -101,7 +102,7 @@ fn affected_generations(
 }
 
 /// Applies a retention list. It takes effect in memory immediately and is confirmed once it is flushed.
-pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &RetentionList) {
+pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: RetentionList) {
     if cx.phase != Phase::Running || !list.is_valid() {
         return;
     }
@@ -119,7 +120,7 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
         }
         return;
     }
-    let retained = retained_after(branch, list);
+    let retained = retained_after(branch, &list);
     // Without slots for the retained generations the list is ignored, so nothing is freed. metad will resend it.
     if records.missing_windows(branch_index, &retained) > records.free_slots() {
         return;
@@ -127,7 +128,10 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     let withdrawn = without(&branch.retained, &retained);
     let first_unsealed = previous.first_unsealed.max(list.first_unsealed);
     let head = previous.head.max(list.head);
-    let record = &mut records.branch_mut(id).expect("the branch exists").record;
+    let branch = records.branch_mut(id).expect("the branch exists");
+    // If the previous list's review is unfinished, its older limit stays.
+    branch.review_limit = Some(branch.complete_through());
+    let record = &mut branch.record;
     record.label.update(&list.label);
     record.geometry.size = record.geometry.size.max(list.size);
     record.retention = RetentionRecord {
@@ -140,11 +144,10 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     for window in records.set_retained(branch_index, retained) {
         cx.queue_slot(id, window, Completion::None);
     }
-    demote(cx, list, previous.first_unsealed);
-    cx.backlog.of(id).promotion = Some(Promotion {
+    cx.backlog.of(id).review = Some(Review {
         last_incarnation: list.last_incarnation,
-        behind: list.incomplete.iter().copied().collect(),
-        next: ChunkIndex(0),
+        behind: BTreeSet::new(),
+        stage: Stage::DemoteNamed(list.incomplete.into_iter()),
     });
     cx.respond_after_records(id, Deferred::RetentionApplied { branch: id, index });
     let branch = cx.disk().records.branch(id).expect("the branch exists");
@@ -153,65 +156,111 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     }
 }
 
-/// Marks the replicas as incomplete for which the list does not vouch. They keep the views that were sealed by the
-/// previous list, which are those below `previous_unsealed`.
-fn demote(cx: &mut Context, list: &RetentionList, previous_unsealed: Generation) {
-    let records = &cx.disk().records;
-    let branch = records.branch(list.branch).expect("the branch exists");
-    let named = list
-        .incomplete
-        .iter()
-        .filter_map(|(chunk, incarnation)| records.find_replica(list.branch, *chunk, *incarnation));
-    let mut behind = Vec::from_iter(named);
-    // The list cannot vouch for a replica that was placed later, for example by a restored metad.
-    if branch.newest_complete > list.last_incarnation {
-        let is_later =
-            |replica: &ReplicaIndex| records.replica(*replica).record.incarnation > list.last_incarnation;
-        behind.extend(branch.replicas.values().copied().filter(is_later));
-    }
-    for replica in behind {
-        let records = &mut cx.disk_mut().records;
+/// Marks a replica as incomplete, and adds its chunk to `changed` if it was complete. It keeps the views that it serves.
+fn demote(records: &mut Records, replica: ReplicaIndex, changed: &mut BTreeSet<ChunkIndex>) {
+    if records.replica(replica).record.is_complete {
+        let complete_through = records.branch_of(replica).complete_through();
         let record = &mut records.replica_mut(replica).record;
-        if record.is_complete {
-            record.complete_through = Generation(previous_unsealed.0.saturating_sub(1));
-            let chunk = record.chunk;
-            records.set_complete(replica, false);
-            cx.backlog.of(list.branch).chunks.insert(chunk);
-        }
+        record.complete_through = complete_through;
+        changed.insert(record.chunk);
+        records.set_complete(replica, false);
     }
 }
 
-/// Marks the replicas as complete for which a list vouches. Unlike the opposite change this can wait, because an
-/// incomplete replica only refuses readers. The first list of a branch promotes all its replicas.
-pub(crate) struct Promotion {
-    last_incarnation: Incarnation,
-    behind: BTreeSet<(ChunkIndex, Incarnation)>,
-    next: ChunkIndex,
+/// Ends the review of a branch whose last replica is about to be deleted, however many replicas its list still names.
+pub(crate) fn abandon_review(cx: &mut Context, last: ReplicaIndex) {
+    let branch = cx.disk().records.branch_of(last);
+    if branch.review_limit.is_none() {
+        return;
+    }
+    let id = branch.record.branch;
+
+    // A crash may keep the list but not the deletion, and the rest of the list may name this replica.
+    let mut changed = BTreeSet::new();
+    demote(&mut cx.disk_mut().records, last, &mut changed);
+    let pending = cx.backlog.of(id);
+    pending.chunks.extend(changed);
+    pending.review = None;
 }
 
-impl Promotion {
-    /// Performs one step, and adds the chunks of the promoted replicas to `changed`. Returns true after the last step.
+/// The stages of a review, in order. Each has the position at which it continues.
+enum Stage {
+    /// Demotes the replicas that the list names.
+    DemoteNamed(std::vec::IntoIter<(ChunkIndex, Incarnation)>),
+    /// Demotes the replicas that were placed after the list, for example by a restored metad.
+    DemoteLater(Bound<ChunkIndex>),
+    /// Promotes the other incomplete replicas. The first list of a branch promotes all its replicas.
+    Promote(Bound<ChunkIndex>),
+}
+
+/// Marks a branch's replicas as complete or incomplete according to its newest list, in steps. Between two steps:
+///
+/// - A reader or a resync finds no view above [`Branch::review_limit`], as if the list had not arrived yet.
+/// - A newer list replaces the review but keeps that limit, because each list names all incomplete replicas.
+/// - A new replica starts as incomplete, and a deleted one is skipped.
+/// - A crash keeps the previous list, because the branch's record is journaled only after the review.
+pub(crate) struct Review {
+    last_incarnation: Incarnation,
+    /// The named replicas that have been examined.
+    behind: BTreeSet<(ChunkIndex, Incarnation)>,
+    stage: Stage,
+}
+
+impl Review {
+    /// Performs one step, and adds the chunks of the changed replicas to `changed`. Returns true after the last step.
     pub fn advance(
         &mut self,
         Disk { records, .. }: &mut Disk,
         id: BranchId,
         changed: &mut BTreeSet<ChunkIndex>,
     ) -> bool {
-        let branch = records.branch(id).expect("the branch exists");
-        let mut incomplete = branch.incomplete.range(self.next..).copied();
-        let step = Vec::from_iter(
-            incomplete.by_ref().take(PROMOTIONS_PER_STEP).map(|chunk| (chunk, branch.replicas[&chunk])),
-        );
-        let next = incomplete.next();
-        for (chunk, replica) in step {
-            let incarnation = records.replica(replica).record.incarnation;
-            if incarnation <= self.last_incarnation && !self.behind.contains(&(chunk, incarnation)) {
-                records.set_complete(replica, true);
-                changed.insert(chunk);
+        for _ in 0..step_size(REPLICAS_PER_STEP) {
+            let branch = records.branch_mut(id).expect("the branch exists");
+            match &mut self.stage {
+                Stage::DemoteNamed(named) => {
+                    let Some((chunk, incarnation)) = named.next() else {
+                        self.stage = Stage::DemoteLater(Bound::Unbounded);
+                        continue;
+                    };
+                    Unit::Item.count(1);
+                    self.behind.insert((chunk, incarnation));
+                    if let Some(replica) = records.find_replica(id, chunk, incarnation) {
+                        demote(records, replica, changed);
+                    }
+                }
+                Stage::DemoteLater(next) => {
+                    let has_later = branch.newest_complete > self.last_incarnation;
+                    let found = if has_later {
+                        branch.replicas.range((*next, Bound::Unbounded)).next()
+                    } else {
+                        None
+                    };
+                    let Some((&chunk, &replica)) = found else {
+                        // The list vouches for all replicas that are still complete.
+                        branch.review_limit = None;
+                        self.stage = Stage::Promote(Bound::Unbounded);
+                        continue;
+                    };
+                    *next = Bound::Excluded(chunk);
+                    if records.replica(replica).record.incarnation > self.last_incarnation {
+                        demote(records, replica, changed);
+                    }
+                }
+                Stage::Promote(next) => {
+                    let Some(&chunk) = branch.incomplete.range((*next, Bound::Unbounded)).next() else {
+                        return true;
+                    };
+                    *next = Bound::Excluded(chunk);
+                    let replica = branch.replicas[&chunk];
+                    let incarnation = records.replica(replica).record.incarnation;
+                    if incarnation <= self.last_incarnation && !self.behind.contains(&(chunk, incarnation)) {
+                        records.set_complete(replica, true);
+                        changed.insert(chunk);
+                    }
+                }
             }
         }
-        self.next = next.unwrap_or(self.next);
-        next.is_none()
+        false
     }
 }
 
@@ -219,8 +268,11 @@ impl Disk {
     /// Returns the generation up to which the replica holds every retained view.
     pub(crate) fn complete_through(&self, replica: ReplicaIndex) -> Generation {
         let record = &self.records.replica(replica).record;
-        let open = self.records.branch_of(replica).record.retention.first_unsealed;
-        if record.is_complete { Generation(open.0.saturating_sub(1)) } else { record.complete_through }
+        if record.is_complete {
+            self.records.branch_of(replica).complete_through()
+        } else {
+            record.complete_through
+        }
     }
     /// Returns true if a reader without a session may read this view.
     pub(crate) fn serves(&self, replica: ReplicaIndex, generation: Generation) -> bool {

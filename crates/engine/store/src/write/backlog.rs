@@ -13,7 +13,7 @@
 use crate::context::{Context, Phase};
 use crate::format::slot::ReplicaRecord;
 use crate::ids::ReplicaIndex;
-use crate::replica::retention::Promotion;
+use crate::replica::retention::Review;
 use crate::write::op::{Completion, Deferred};
 use proto::message::Reply;
 use proto::{BranchId, ChunkIndex, Span, Time};
@@ -31,7 +31,7 @@ pub(crate) struct Pending {
     /// The chunks whose replicas' records have changed.
     pub chunks: BTreeSet<ChunkIndex>,
     /// The part of the newest retention list that has yet to be applied.
-    pub promotion: Option<Promotion>,
+    pub review: Option<Review>,
     pub has_new_epoch: bool,
     /// The responses that wait for the branch's own record.
     responses: Vec<Deferred>,
@@ -158,9 +158,7 @@ impl Context {
     /// Queues up to `limit` records of a branch's replicas, and then the branch's own record if none is left.
     fn queue_backlog(&mut self, branch: BranchId, limit: usize) {
         let mut pending = self.backlog.branches.remove(&branch).expect("the branch has a backlog");
-        pending
-            .promotion
-            .take_if(|promotion| promotion.advance(self.disk_mut(), branch, &mut pending.chunks));
+        pending.review.take_if(|review| review.advance(self.disk_mut(), branch, &mut pending.chunks));
 
         for chunk in std::iter::from_fn(|| pending.chunks.pop_first()).take(limit) {
             let records = &self.disk().records;
@@ -170,7 +168,7 @@ impl Context {
 
         // The branch's record comes last. If a crash keeps its new epoch or retention list, it has therefore
         // kept the matching records of all replicas too.
-        if !pending.chunks.is_empty() || pending.promotion.is_some() {
+        if !pending.chunks.is_empty() || pending.review.is_some() {
             self.backlog.branches.insert(branch, pending);
         } else if pending.has_new_epoch || !pending.responses.is_empty() {
             let slot = self.disk().records.branch(branch).expect("a deleted branch leaves the backlog").slot;
@@ -178,8 +176,12 @@ impl Context {
         }
     }
 
-    /// Asserts that the backlog names only branches and replicas that exist.
+    /// Asserts that the backlog names only branches and replicas that exist, and has lost no review.
     pub fn check_backlog(&self) {
+        for branch in self.disk().records.branches().filter(|branch| branch.review_limit.is_some()) {
+            let pending = self.backlog.branches.get(&branch.record.branch);
+            assert!(pending.is_some_and(|pending| pending.review.is_some()), "no review will lift the limit");
+        }
         for (id, pending) in &self.backlog.branches {
             let branch = self.disk().records.branch(*id).expect("the backlog has no deleted branch");
             assert!(

@@ -1,6 +1,6 @@
 //! Bounds the largest step of the operations that visit all replicas, and interrupts them between two steps.
 
-use crate::views::bench::{Bench, scope_of};
+use crate::views::bench::{Bench, g, list, scope_of};
 use proto::message::{FenceReport, Reply, Request, Scope};
 use proto::work::ShortSteps;
 use proto::*;
@@ -125,4 +125,45 @@ fn a_report_survives_a_late_write_a_deletion_and_another_fence() {
         assert_eq!(whole.chunks, [(ChunkIndex(1), held(1).incarnation)]);
         assert!(whole.runs.iter().filter(|run| run.chunk.0 == 1).map(|run| run.first).eq(0..16));
     }
+}
+
+/// Passes the store a list that retains the views 1 to `newest`, and names the `stale` chunks.
+fn retain(bench: &mut Bench, newest: u32, stale: std::ops::Range<u32>) {
+    bench.event(Event::Retention(RetentionList {
+        branch: LARGE,
+        last_incarnation: Incarnation(u64::MAX),
+        incomplete: stale.map(held).map(|replica| (replica.chunk, replica.incarnation)).collect(),
+        ..list(newest.into(), newest + 1, newest + 1, &Vec::from_iter(1..=newest))
+    }));
+}
+
+#[test]
+fn lists_take_bounded_steps_between_which_a_stale_replica_gains_no_view() {
+    for chunks in CHUNK_COUNTS {
+        let mut bench = created(chunks);
+        retain(&mut bench, 1, 0..0);
+        rest(&mut bench);
+        let served = |bench: &Bench, chunk: u32| {
+            [1, 2, 3].map(|view| bench.store.serves_snapshot(LARGE, ChunkIndex(chunk), g(view)))
+        };
+        for newest in [2, 3] {
+            retain(&mut bench, newest, 1..chunks);
+            assert_eq!(served(&bench, chunks - 1), [true, false, false]);
+            assert_eq!(bench.store.resync_start(LARGE, ChunkIndex(chunks - 1)).unwrap().1, g(1));
+        }
+        bench.advance(Span::secs(10));
+        assert_bounded(&bench);
+        assert_eq!(served(&bench, 0), [true; 3]);
+        assert!((1..chunks).all(|chunk| served(&bench, chunk) == [true, false, false]));
+    }
+}
+
+#[test]
+fn deleting_the_last_replica_does_not_read_the_rest_of_a_list() {
+    let mut bench = created(1);
+    retain(&mut bench, 1, 0..CHUNK_COUNTS[2]);
+    delete(&mut bench, 0);
+    bench.advance(Span::secs(10));
+    assert_bounded(&bench);
+    assert!(bench.effects().iter().any(|effect| matches!(effect, Effect::RetentionApplied { .. })));
 }
