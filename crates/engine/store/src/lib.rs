@@ -59,5 +59,6 @@ mod write;
 pub use crate::recovery::MountParams;
 pub use event::{Effect, Event, IoId, IoOp, IoResult, Source};
 pub use format::{FormatParams, FormatStep, format, inspect, layout};
+pub use replica::inventory::InventoryScan;
 pub use space::usage::UsageCounter;
 pub use store::Store;

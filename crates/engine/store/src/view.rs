@@ -6,10 +6,10 @@
 use crate::context::Phase;
 use crate::format::checksums::{Row, digest, row_at};
 use crate::format::layout::Page;
-use crate::format::slot::{ReplicaRecord, RetentionRecord};
 use crate::format::states::blocks_in;
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::ResolvedBlock;
+use crate::replica::inventory::InventoryScan;
 use crate::replica::manifest::newest_generation;
 use crate::replica::records::{Branch, Replica};
 use crate::space::markers::extents_in_window;
@@ -20,13 +20,13 @@ use crate::table::rows::page_of;
 use crate::write::op::Op;
 use proto::control::damage::DamageReport;
 use proto::control::{BadBlockCount, StoredReplica};
-use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
+use proto::inventory::BranchInventory;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, View};
 use proto::record::Checksum;
 use proto::{
     BlockRange, BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation,
-    Generations, Incarnation, NodeId, Payload, Set, Version, Watermarks,
+    Generations, Incarnation, NodeId, Payload, Version, Watermarks,
 };
 use std::collections::BTreeMap;
 
@@ -340,61 +340,14 @@ impl Store {
     pub fn replicas(&self) -> Vec<StoredReplica> {
         self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.held_replicas())
     }
-    /// Returns the drive's inventory for a metad that was restored from a backup, sorted by branch and chunk.
+    /// Returns the drive's whole inventory at once, sorted by branch and chunk. A node uses [`InventoryScan`] instead.
     pub fn inventory(&self) -> Vec<BranchInventory> {
-        let Some(Disk { records, .. }) = self.cx.replayed() else { return Vec::new() };
-        // The restored metad must not rely on a replica that an order of the lost one is about to delete.
-        let condemned: Set<_> = self
-            .deleter
-            .condemned()
-            .filter_map(|held| records.find_replica(held.branch, held.chunk, held.incarnation))
-            .collect();
-        let describe_replica = |index: &ReplicaIndex| {
-            let ReplicaRecord { chunk, incarnation, ref configuration, .. } = records.replica(*index).record;
-            ReplicaInventory { chunk, incarnation, configuration: configuration.clone() }
-        };
-        let describe_branch = |branch: &Branch| {
-            let record = &branch.record;
-            let RetentionRecord { index, first_unsealed, head, has_volume, .. } = record.retention;
-            // The records learn of a new generation late or never, so take it from the layers. Otherwise the
-            // restored head could be older than existing data.
-            let mut written = Generation(0);
-            let mut served = Epoch(0);
-            for replica in branch.replicas.values().map(|index| records.replica(*index)) {
-                written = written.max(replica.index.newest_generation());
-                served = served.max(replica.newest.epoch);
+        let mut scan = InventoryScan::new(self, usize::MAX);
+        loop {
+            if let Some(parts) = scan.step(self) {
+                return parts.into_iter().flatten().collect();
             }
-            BranchInventory {
-                branch: record.branch,
-                label: record.label.clone(),
-                geometry: record.geometry,
-                parent: record.parent,
-                relink: record.relink,
-                epoch: record.epoch,
-                holder: record.holder,
-                served_epoch: served.max(record.watermarks.committed.epoch),
-                generation: record.generation.max(head).max(written),
-                retention: StoredRetention {
-                    index,
-                    first_unsealed,
-                    head,
-                    retained: branch.retained.clone(),
-                    has_volume,
-                },
-                replicas: branch
-                    .replicas
-                    .values()
-                    .filter(|index| !condemned.contains(*index))
-                    .map(describe_replica)
-                    .collect(),
-            }
-        };
-        records
-            .sorted()
-            .into_iter()
-            .map(describe_branch)
-            .filter(|branch| !branch.replicas.is_empty())
-            .collect()
+        }
     }
     /// Returns the index of the branch's newest retention list, its first unsealed generation, and the
     /// retained generations.

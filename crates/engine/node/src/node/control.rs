@@ -141,7 +141,7 @@ impl Node {
             WatchUpdate::ReportInventory { drives: ids, min_epoch } => {
                 for id in ids {
                     if let Some(drive) = drives.mounted(id) {
-                        drive.report_inventory(me, min_epoch, &mut self.metad, outbox);
+                        drive.report_inventory(now, min_epoch);
                     }
                 }
             }

@@ -13,20 +13,32 @@ use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::outbox::{Outbox, Task};
 use crate::status::{CorruptionCounters, DriveState, DriveView, JournalUsage, MapUsage};
 use proto::control::{DriveStatus, MetaRefusal, MetaRequest, MetaResponse, StoredReplica};
-use proto::inventory::{self, REPLICAS_MAX};
+use proto::inventory::{BranchInventory, REPLICAS_MAX};
 use proto::limits::{BLOCK, MAP_BYTES_DEFAULT};
 use proto::message::{DriveHello, Request, RequestFrame, Scope};
 use proto::{BranchId, CommitIndex, DriveId, Epoch, List, NodeId, Pooled, Refusal, Span, Time, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::{Failure, MountInfo};
 use store::layout::LayoutError;
-use store::{Source, Store};
+use store::{InventoryScan, Source, Store};
 
 /// The delay before stored retention lists are reported. A clone or rollback produces several lists in a row, and
 /// reporting each one would slow down the commands that the user is waiting for.
 const RETENTION_REPORT_DELAY: Span = Span::millis(100);
 /// The delay before asking again after metad has refused to confirm a drive.
 const REFUSED_RETRY_INTERVAL: Span = Span::secs(5);
+/// The delay between two steps of an inventory.
+const INVENTORY_STEP_INTERVAL: Span = Span::micros(500);
+
+/// An inventory that metad has requested.
+enum Inventory {
+    Collecting(InventoryScan),
+    /// Each step sends the part with the number `next`, and leaves it empty.
+    Sending {
+        parts: Vec<Vec<BranchInventory>>,
+        next: u32,
+    },
+}
 
 /// The state of the drive's store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,6 +86,8 @@ pub(crate) struct Drive {
     report_retention_at: Time,
     /// The first epoch of the restored metad to which the drive has reported its inventory, or zero.
     restored_epoch: Epoch,
+    inventory: Option<Inventory>,
+    inventory_step_at: Time,
     /// The session for which `holder_fence` last returned a fence, which the store may not have seen yet.
     last_holder_fence: Option<(BranchId, Epoch)>,
     /// The state shown to operators, and when the drive entered it.
@@ -100,6 +114,8 @@ impl Drive {
             stored_retention: BTreeMap::new(),
             report_retention_at: now,
             restored_epoch: Epoch::default(),
+            inventory: None,
+            inventory_step_at: now,
             last_holder_fence: None,
             status: DriveState::Mounting,
             status_since: now,
@@ -167,7 +183,8 @@ impl Drive {
         };
         let deleted = if self.deleted.is_empty() { Time::NEVER } else { self.report_deleted_at };
         let retention = if self.stored_retention.is_empty() { Time::NEVER } else { self.report_retention_at };
-        confirm.min(deleted).min(retention).min(self.store.next_wake())
+        let inventory = if self.inventory.is_some() { self.inventory_step_at } else { Time::NEVER };
+        confirm.min(deleted).min(retention).min(inventory).min(self.store.next_wake())
     }
 
     // Input to the store.
@@ -380,6 +397,7 @@ impl Drive {
     /// Sends the reports and the confirmation request that are due.
     pub(super) fn maintain(&mut self, now: Time, node: NodeId, metad: &mut MetadClient, outbox: &mut Outbox) {
         let drive = self.id().unwrap_or(DriveId(0));
+        self.advance_inventory(now, node, metad, outbox);
         if self.report_retention_at <= now {
             for (branch, index) in std::mem::take(&mut self.stored_retention) {
                 metad.notify(outbox, MetaRequest::RetentionStored { drive, branch, index });
@@ -466,24 +484,49 @@ impl Drive {
         confirmed
     }
 
-    /// Reports the drive's contents to a restored metad whose epochs start at `min_epoch`. From now on, requests from
-    /// older epochs are checked by `invalidates_inventory`.
-    pub fn report_inventory(
-        &mut self,
-        node: NodeId,
-        min_epoch: Epoch,
-        metad: &mut MetadClient,
-        outbox: &mut Outbox,
-    ) {
+    /// Begins to report the drive's contents to a metad whose epochs start at `min_epoch`. From now on, and so between
+    /// the steps of the inventory too, requests from older epochs are checked by `invalidates_inventory`.
+    pub fn report_inventory(&mut self, now: Time, min_epoch: Epoch) {
+        // metad repeats its request, which must not keep a long inventory from ending.
+        if self.inventory.is_some() && self.restored_epoch == min_epoch {
+            return;
+        }
         self.restored_epoch = min_epoch;
-        let mount = self.mount.as_ref().expect("only mounted drives report their inventory");
-        let inventory = inventory::split_into_parts(self.store.inventory(), REPLICAS_MAX);
-        let parts = u32::try_from(inventory.len()).expect("there are fewer parts than replicas");
-        for (part, branches) in (0..).zip(inventory) {
-            let drive = mount.drive;
-            let mounts = mount.mounts.clone();
-            let request = MetaRequest::Inventory { node, drive, min_epoch, mounts, part, parts, branches };
-            metad.notify(outbox, request);
+        self.inventory = Some(Inventory::Collecting(InventoryScan::new(&self.store, REPLICAS_MAX)));
+        self.inventory_step_at = now;
+    }
+
+    /// Takes the next step of the inventory, if it is due.
+    fn advance_inventory(&mut self, now: Time, node: NodeId, metad: &mut MetadClient, outbox: &mut Outbox) {
+        // metad does not count an unfinished inventory, and asks the next mount again.
+        if !self.is_mounted() {
+            self.inventory = None;
+        }
+        if self.inventory.is_none() || now < self.inventory_step_at {
+            return;
+        }
+        self.inventory_step_at = now + INVENTORY_STEP_INTERVAL;
+
+        if let Some(Inventory::Collecting(scan)) = &mut self.inventory
+            && let Some(parts) = scan.step(&self.store)
+        {
+            self.inventory = Some(Inventory::Sending { parts, next: 0 });
+        }
+        let Some(Inventory::Sending { parts, next }) = &mut self.inventory else { return };
+        let mount = self.mount.as_ref().expect("the drive is mounted");
+        let request = MetaRequest::Inventory {
+            node,
+            drive: mount.drive,
+            min_epoch: self.restored_epoch,
+            mounts: mount.mounts.clone(),
+            part: *next,
+            parts: u32::try_from(parts.len()).expect("there are fewer parts than replicas"),
+            branches: std::mem::take(&mut parts[*next as usize]),
+        };
+        metad.notify(outbox, request);
+        *next += 1;
+        if *next as usize == parts.len() {
+            self.inventory = None;
         }
     }
 

@@ -15,7 +15,7 @@ use crate::ids::ReplicaIndex;
 use crate::store::Store;
 use proto::control::StoredReplica;
 use proto::work::Unit;
-use proto::{Span, Time};
+use proto::{Set, Span, Time};
 use std::collections::VecDeque;
 
 /// The layers that one step frees, and the most replicas of orders that it looks up.
@@ -46,6 +46,8 @@ struct Deleted {
 #[derive(Default)]
 pub(crate) struct Deleter {
     orders: VecDeque<Order>,
+    /// The replicas that `orders` have yet to delete.
+    condemned: Set<StoredReplica>,
     /// The orders that wait only for the purge.
     unconfirmed: VecDeque<Order>,
     /// In journal order.
@@ -71,13 +73,14 @@ impl Deleter {
             self.next_step = now;
         }
         if self.orders.iter().chain(&self.unconfirmed).all(|order| order.replicas != replicas) {
+            self.condemned.extend(replicas.iter().copied());
             self.orders.push_back(Order { replicas, next: 0, ticket: 0 });
         }
     }
 
-    /// Returns the replicas that accepted orders have yet to delete.
-    pub fn condemned(&self) -> impl Iterator<Item = &StoredReplica> {
-        self.orders.iter().flat_map(|order| &order.replicas[order.next..])
+    /// Returns true if an accepted order has yet to delete this existing replica.
+    pub fn is_condemned(&self, replica: &StoredReplica) -> bool {
+        self.condemned.contains(replica)
     }
 
     /// Records that the entry which deletes a replica has been queued.
@@ -117,6 +120,7 @@ impl Deleter {
             self.unconfirmed.extend(self.orders.pop_front());
             return None;
         };
+        self.condemned.remove(held);
         order.next += 1;
         cx.disk().records.find_replica(held.branch, held.chunk, held.incarnation)
     }

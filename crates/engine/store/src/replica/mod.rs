@@ -4,6 +4,7 @@
 pub mod admin;
 pub mod deletion;
 pub mod describe;
+pub mod inventory;
 pub mod manifest;
 pub mod records;
 pub mod report;

@@ -2,9 +2,9 @@
 
 use crate::views::bench::{Bench, g, list, scope_of};
 use proto::message::{FenceReport, Reply, Request, Scope};
-use proto::work::ShortSteps;
+use proto::work::{ShortSteps, Work};
 use proto::*;
-use store::{Effect, Event};
+use store::{Effect, Event, InventoryScan};
 
 const LARGE: BranchId = BranchId(9);
 const CHUNK_COUNTS: [u32; 3] = [96, 6144, 16_384];
@@ -166,4 +166,29 @@ fn deleting_the_last_replica_does_not_read_the_rest_of_a_list() {
     bench.advance(Span::secs(10));
     assert_bounded(&bench);
     assert!(bench.effects().iter().any(|effect| matches!(effect, Effect::RetentionApplied { .. })));
+}
+
+#[test]
+fn an_inventory_takes_bounded_steps_and_a_deletion_between_them_hides_no_other_replica() {
+    for chunks in [2048, 6144, 16_384] {
+        let mut bench = created(chunks);
+        bench.submit_write(scope_of(LARGE.0, chunks - 2), 7, 1, 0);
+        rest(&mut bench);
+        let mut scan = InventoryScan::new(&bench.store, 1000);
+        assert!(scan.step(&bench.store).is_none());
+        delete(&mut bench, 0);
+        delete(&mut bench, chunks - 1);
+        let parts = loop {
+            let (parts, work) = Work::measure(|| scan.step(&bench.store));
+            assert!(work.total() <= STEP_MAX, "{work:?}");
+            if let Some(parts) = parts {
+                break parts;
+            }
+        };
+
+        assert_eq!(parts.len(), (chunks as usize).div_ceil(1000));
+        let pieces = || parts.iter().flatten().filter(|piece| piece.branch == LARGE);
+        assert!(pieces().all(|piece| piece.generation == g(7)));
+        assert!(pieces().flat_map(|piece| &piece.replicas).map(|replica| replica.chunk.0).eq(0..chunks - 1));
+    }
 }
