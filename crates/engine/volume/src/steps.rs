@@ -33,6 +33,12 @@ impl Steps {
         allowed
     }
 
+    /// Like [`take`](Self::take), for one item of which a step may have `per_step`.
+    pub fn take_one_of(&mut self, now: Time, per_step: usize) -> bool {
+        let per_step = u32::try_from(proto::work::step_size(per_step)).unwrap_or(u32::MAX);
+        self.take(now, STEP_POINTS.div_ceil(per_step))
+    }
+
     pub fn next_wake(&self) -> Time {
         if self.is_awaited { self.next_step } else { Time::NEVER }
     }

@@ -34,6 +34,16 @@ struct DriveCensus {
     elsewhere: ByCopies,
     /// The in-sync replicas, by the episode of doubt that their last resync resolved. No count is zero.
     in_sync: BTreeMap<u64, i32>,
+    /// The in-sync replicas, by the episode in which they were last compared. No count is zero.
+    compared: BTreeMap<u64, i32>,
+}
+
+fn count_episode(counts: &mut BTreeMap<u64, i32>, episode: u64, change: i32) {
+    let replicas = counts.entry(episode).or_default();
+    *replicas += change;
+    if *replicas == 0 {
+        counts.remove(&episode);
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -69,11 +79,8 @@ impl Census {
             let elsewhere = chunk.node_count(chunk.intersection - SlotSet::of(replica.slot));
             drive.elsewhere.0[elsewhere as usize] += change;
             if chunk.in_sync.contains(replica.slot) {
-                let replicas = drive.in_sync.entry(replica.resynced_episode).or_default();
-                *replicas += change;
-                if *replicas == 0 {
-                    drive.in_sync.remove(&replica.resynced_episode);
-                }
+                count_episode(&mut drive.in_sync, replica.resynced_episode, change);
+                count_episode(&mut drive.compared, replica.compared_episode, change);
             } else if chunk.is_created() {
                 drive.stale += change;
             }
@@ -93,6 +100,12 @@ impl Census {
     pub fn has_in_doubt(&self, peers: &Peers, drive: DriveIx) -> bool {
         peers[drive].in_doubt
             && self.drives[drive].in_sync.keys().any(|&episode| episode != peers[drive].doubt_episode)
+    }
+
+    /// The number of in-sync replicas on the drive that have been compared since it last reported its mark.
+    pub fn compared(&self, peers: &Peers, drive: DriveIx) -> usize {
+        let replicas = self.drives[drive].compared.get(&peers[drive].uncompared_episode);
+        replicas.map_or(0, |replicas| replicas.unsigned_abs() as usize)
     }
 
     /// Whether each chunk on the drive certainly has `copies` copies on other drives.

@@ -429,8 +429,10 @@ impl Membership {
 
     /// Records that a comparison found the replica to be current.
     pub fn mark_compared(&mut self, peers: &Peers, chunk: ChunkIndex, slot: Slot) {
+        self.census.remove(&self.chunks[chunk.get()]);
         let replica = &mut self.chunks[chunk.get()][slot];
         replica.compared_episode = peers[replica.drive].uncompared_episode;
+        self.census.add(&self.chunks[chunk.get()]);
     }
 
     pub fn defer_resync(&mut self, chunk: ChunkIndex, slot: Slot, until: Time) {

@@ -15,6 +15,8 @@
 //! - A drive is sent no durable watermark until its in-sync replicas have been compared, so the stored one
 //!   remains evidence of what the drive has.
 //! - A drive's mark is cleared only when all its replicas are in-sync and compared.
+//! - A drive's chunks are queued in steps, but count as pending from the start. Another mount restarts the steps, and a
+//!   chunk that moves to the drive meanwhile is queued by its change of configuration.
 
 use super::survey::Surveyor;
 use crate::context::{Context, Phase};
@@ -24,6 +26,7 @@ use crate::io::window::WriteWindow;
 use crate::rpc::{Purpose, RoundId};
 use proto::ChunkIndex;
 use proto::message::{Fingerprint, Request};
+use proto::work::Unit;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of extents that background rounds may hash per tick: 4 GiB of data. A drive hashes on the
@@ -33,6 +36,8 @@ const EXTENTS_PER_TICK: u64 = 65_536;
 const ROUND_COST: u64 = 256;
 /// The most pending chunks examined at once.
 const SCAN_LIMIT: usize = 256;
+/// The most chunks queued in one step.
+const QUEUED_PER_STEP: usize = 1024;
 
 #[derive(Clone, Debug)]
 struct Round {
@@ -47,6 +52,8 @@ struct Round {
 pub(crate) struct Comparer {
     /// The chunks that may have an uncompared in-sync replica.
     pending: BTreeSet<ChunkIndex>,
+    /// For each drive, the first of its chunks that have yet to be added to `pending`.
+    unqueued: BTreeMap<DriveIx, ChunkIndex>,
     rounds: BTreeMap<ChunkIndex, Round>,
     last_number: u64,
     /// The operations whose writes wait for their chunk, in order.
@@ -61,21 +68,42 @@ pub(crate) struct Comparer {
 
 impl Comparer {
     pub fn has_work(&self) -> bool {
-        !self.pending.is_empty() || self.has_paused() || self.marks_due
+        !self.pending.is_empty() || !self.unqueued.is_empty() || self.has_paused() || self.marks_due
     }
 
     pub fn pending(&self) -> &BTreeSet<ChunkIndex> {
         &self.pending
     }
 
-    /// Queues the chunks on a drive that has become available, if it is uncompared.
+    /// Begins to queue the chunks on a drive that has become available, if it is uncompared.
     pub fn add_drive(&mut self, cx: &Context, drive: DriveIx) {
         if cx.peers[drive].uncompared {
             let chunks = cx.members.chunks_on(drive);
-            self.pending.extend(chunks);
+            self.unqueued.insert(drive, ChunkIndex(0));
             // A fingerprint from before the drive's new mount may describe data that it has lost since.
             self.rounds.retain(|chunk, _| !chunks.contains(chunk));
             self.marks_due = true;
+        }
+    }
+
+    /// Whether a later step will add the chunk to `pending`.
+    fn is_unqueued(&self, cx: &Context, chunk: ChunkIndex) -> bool {
+        self.unqueued
+            .iter()
+            .any(|(&drive, &from)| from <= chunk && cx.members.chunks_on(drive).contains(&chunk))
+    }
+
+    /// Adds as many chunks to `pending` as the current step allows.
+    fn queue_chunks(&mut self, cx: &mut Context) {
+        while let Some((drive, from)) = self.unqueued.pop_first() {
+            for &chunk in cx.members.chunks_on(drive).range(from..) {
+                if !cx.steps.take_one_of(cx.now, QUEUED_PER_STEP) {
+                    self.unqueued.insert(drive, chunk);
+                    return;
+                }
+                Unit::Chunk.count(1);
+                self.pending.insert(chunk);
+            }
         }
     }
 
@@ -92,11 +120,15 @@ impl Comparer {
     /// Whether a write to the chunk must wait. Nothing waits while a drive is full, because a round may then
     /// depend on a discard that frees space.
     pub fn pauses_writes(&self, cx: &Context, window: &WriteWindow, chunk: ChunkIndex) -> bool {
-        self.pending.contains(&chunk) && !cx.is_settled(chunk) && !window.waits_for_space()
+        let is_pending = self.pending.contains(&chunk) || self.is_unqueued(cx, chunk);
+        is_pending && !cx.is_settled(chunk) && !window.waits_for_space()
     }
 
     pub fn pause(&mut self, cx: &mut Context, chunk: ChunkIndex, op: OpId) {
-        debug_assert!(self.pending.contains(&chunk), "no round would begin for the write that waits");
+        debug_assert!(
+            self.pending.contains(&chunk) || self.is_unqueued(cx, chunk),
+            "no round would begin for the write that waits"
+        );
         self.paused.entry(chunk).or_default().push(op);
         cx.dirty = true;
     }
@@ -180,9 +212,13 @@ impl Comparer {
         if tick {
             self.hashed = 0;
         }
+        self.queue_chunks(cx);
 
         // A guest is waiting for these chunks, so the budget does not apply.
         for chunk in self.paused.keys().copied().chain(awaited).collect::<BTreeSet<_>>() {
+            if self.is_unqueued(cx, chunk) {
+                self.pending.insert(chunk);
+            }
             self.examine(cx, window, chunk);
         }
 
@@ -207,7 +243,7 @@ impl Comparer {
             self.scan_from = ChunkIndex(chunk.0 + u32::from(self.rounds.is_empty()));
         }
 
-        if self.pending.is_empty() && std::mem::take(&mut self.marks_due) {
+        if self.pending.is_empty() && self.unqueued.is_empty() && std::mem::take(&mut self.marks_due) {
             clear_marks(cx);
         }
     }
@@ -309,13 +345,9 @@ fn clear_marks(cx: &mut Context) {
         cx.peers.release_watermark(drive);
 
         let chunks = cx.members.chunks_on(drive);
-        let is_compared = |&chunk: &ChunkIndex| {
-            cx.members[chunk].in_sync_on(drive).is_some_and(|replica| !cx.peers.is_uncompared(replica))
-        };
         let due = cx.peers[drive].uncompared
             && !chunks.is_empty()
-            && !cx.members.census().has_stale(drive)
-            && chunks.iter().all(is_compared);
+            && cx.members.census().compared(&cx.peers, drive) == chunks.len();
         let sent = || cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::MarkCompared));
         if due && cx.peers.is_reachable(drive) && !sent() {
             cx.call_drive(drive, Purpose::MarkCompared, Request::MarkCompared);

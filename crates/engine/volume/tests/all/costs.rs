@@ -1,14 +1,17 @@
 //! What creation, growth, takeover and jobs cost a session, by the size of the volume, and how it treats busy drives.
 
 use crate::world::ancestors::Ancestors;
-use crate::world::guest::{read, result_of, run, sent, state};
+use crate::world::guest::{read, result_of, run, sent, state, write};
 use crate::world::metad::{Metad, configuration};
 use crate::world::newest::{read_and_wait, write_and_wait};
 use crate::world::{BRANCH, CHUNK, Rng, World};
 use proto::control::{JobAssignment, JobWork, SessionKind};
 use proto::limits::CREATION_WINDOW;
-use proto::message::{Reply, ReplyFrame, Request};
-use proto::{DriveId, Geometry, Incarnation, JobId, MemberState, NodeId, Span};
+use proto::message::{DriveHello, Fingerprint, Reply, ReplyFrame, Request};
+use proto::{
+    ConnectionNumber, DriveId, Geometry, Incarnation, JobId, MemberState, NodeId, ProcessNumber, Span,
+};
+use std::collections::BTreeSet;
 use volume::{CloseReason, Event};
 
 /// The chunks of 24 GiB, 1.5 TiB and 16 TiB at the default chunk size.
@@ -90,6 +93,79 @@ fn recovery_takes_bounded_steps_and_finds_a_missing_replica_in_the_last() {
         open(&mut world, 1, SessionKind::Guest);
         assert_eq!(state(&world, chunks as usize - 1, 3), Some(MemberState::Stale));
         println!("recover {chunks}: longest step {}", world.longest_step);
+        assert!(world.longest_step < STEP_MAX);
+    }
+}
+
+/// Reconnects node 3 with an uncompared drive.
+fn report_unclean_mount(world: &mut World) {
+    world.connections += 1;
+    let connection = ConnectionNumber(world.connections);
+    let drives = vec![DriveHello {
+        drive: DriveId(30),
+        failed: false,
+        serving: true,
+        in_doubt: vec![],
+        uncompared: vec![BRANCH],
+    }];
+    world.event(0, Event::Connected { node: NodeId(3), connection, process: ProcessNumber(1), drives });
+}
+
+/// Returns the chunks that the session compares before it clears a mark. Asserts that it writes to no others.
+fn compare_until_marked(world: &mut World) -> BTreeSet<u32> {
+    let mut compared = BTreeSet::new();
+    for _ in 0..20_000 {
+        for node in (1..=3).map(NodeId) {
+            while let Some(frame) = world.hosts[0].links[&node].to_replica.front().cloned() {
+                match frame.request {
+                    Request::MarkCompared => return compared,
+                    Request::Write { .. } => assert!(compared.contains(&frame.scope.chunk.0)),
+                    Request::Survey { replicas, .. } => {
+                        compared.extend(replicas.iter().map(|(chunk, _)| chunk.0))
+                    }
+                    // The model's drives compute no fingerprints.
+                    Request::Fingerprint { .. } => {
+                        compared.insert(frame.scope.chunk.0);
+                        world.hosts[0].links.get_mut(&node).unwrap().to_replica.pop_front();
+                        let reply = Reply::Fingerprint(Fingerprint::default());
+                        let drive = frame.scope.drive;
+                        world.queue_reply(
+                            0,
+                            node,
+                            ReplyFrame { token: frame.token, branch: BRANCH, drive, reply },
+                        );
+                        continue;
+                    }
+                    _ => {}
+                }
+                assert!(world.deliver_to_replica(0, node));
+            }
+            world.drive_steps(node);
+            while world.deliver_to_session(0, node) {}
+            world.grant(0, node);
+        }
+        world.advance(Span::millis(5));
+    }
+    panic!("the mark was never cleared: {:?}", world.session().status());
+}
+
+#[test]
+fn a_comparison_takes_bounded_steps_and_holds_a_write_to_a_chunk_that_is_not_queued_yet() {
+    for chunks in [96, 6144, 32_768] {
+        let mut world = World::new(1, 3, Metad::with_chunks(chunks));
+        open(&mut world, 1, SessionKind::Guest);
+        world.run_rounds(10);
+        // The comparisons after the first mount must not count for the second.
+        for value in [1, 2] {
+            report_unclean_mount(&mut world);
+            write(&mut world, 0, u64::from(chunks - 1) * CHUNK / 4096, value);
+            assert_eq!(compare_until_marked(&mut world).len(), chunks as usize);
+            // The model's drives have no mark to clear.
+            world.hosts[0].links.get_mut(&NodeId(3)).unwrap().to_replica.pop_front();
+            world.run_rounds(10);
+            assert_eq!(world.drive_of(3).value(chunks - 1, 0), value);
+        }
+        println!("compare {chunks}: longest step {}", world.longest_step);
         assert!(world.longest_step < STEP_MAX);
     }
 }
