@@ -14,6 +14,7 @@
 //! - A refused command changes nothing except the applied index, the clock, the response cache and the audit log.
 
 use crate::core::branches::chunks::Chunks;
+use crate::core::branches::snapshot_table::SnapshotTable;
 use crate::core::commands::answer::{Outcome, Response};
 use crate::core::commands::command::Command;
 use crate::core::tables::changelog::{Change, ChangeLog};
@@ -21,8 +22,8 @@ use crate::core::tables::index::Index;
 use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
 use crate::stored::{
     AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, Frozen, GarbagePage, Header, Hold,
-    Node, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings, Snapshot,
-    StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
+    Node, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings, StalenessPage,
+    Trashed, Unswept, Volume, VolumePlacement,
 };
 use proto::access::AccessList;
 use proto::control::MetaResponse;
@@ -30,7 +31,7 @@ use proto::control::clients::ClientReport;
 use proto::inventory::BranchInventory;
 use proto::keys::{BranchKeys, DataKeyId};
 use proto::qos::Limits;
-use proto::work::{ItemMap, ViewMap};
+use proto::work::ItemMap;
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
     RequestId, ScheduleId, Span, VolumeId,
@@ -43,9 +44,8 @@ use schema::table::{KeyChange, Single, Table};
 use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Tables that count the rows which their readers visit, for the tests of costs.
+/// A table that counts the rows which its readers visit, for the tests of costs.
 type ItemTable<K, V> = Table<K, V, ItemMap<K, V>>;
-type ViewTable<K, V> = Table<K, V, ViewMap<K, V>>;
 
 schema::tables! {
     /// All cluster metadata, as of one Raft log index.
@@ -65,7 +65,7 @@ schema::tables! {
         /// The volumes and snapshots that the clients of each node have open.
         pub(crate) clients: Table<NodeId, ClientReport>,
         pub(crate) branches: Table<BranchId, Branch>,
-        pub(crate) snapshots: ViewTable<(BranchId, Generation), Snapshot>,
+        pub(crate) snapshots: SnapshotTable,
         /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
         pub(crate) pending_lists: ItemTable<(DriveId, BranchId), CommitIndex>,
         pub(crate) damage: Table<BranchId, Damage>,
@@ -94,8 +94,6 @@ schema::tables! {
         pub(crate) unswept_chunks: BTreeMap<BranchId, Chunks>,
         /// The pages of both that the current command has written or removed.
         pub(crate) changed_pages: BTreeSet<(BranchId, u32)>,
-        /// The snapshots of the `unswept` branches. They are still stored as `snapshots`, but no lookup finds them.
-        pub(crate) unswept_snapshots: ViewTable<(BranchId, Generation), Snapshot>,
         pub(crate) index: Index,
         pub(crate) changelog: ChangeLog,
     }

@@ -567,7 +567,7 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
 
 /// Checks that snapshots are created and deleted only by the operations that may do so.
 fn check_snapshots(op: &Op, before: &MetaState, after: &MetaState) {
-    for (key, s) in after.snapshots() {
+    for (key, s) in after.snapshots().iter() {
         let old = before.snapshots().get(key);
         assert!(old.is_none_or(|o| o.id == s.id), "{key:?}: a generation is used once");
         assert!(

@@ -172,12 +172,6 @@ impl<K: Key, V: Value, M: BorrowMut<BTreeMap<K, V>> + Clone> Table<K, V, M> {
         self.touch(first).pop_first()
     }
 
-    /// Moves a row to a table that is stored under the same name. That is no change of the stored rows.
-    pub fn move_to(&mut self, other: &mut Self, key: &K) {
-        other.map_mut().extend(self.map_mut().remove_entry(key));
-        other.before.extend(self.before.remove_entry(key));
-    }
-
     fn map(&self) -> &BTreeMap<K, V> {
         (*self.rows).borrow()
     }

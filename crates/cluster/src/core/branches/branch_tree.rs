@@ -69,7 +69,6 @@ impl MetaState {
         self.set_assigned(branch, None);
         self.discard_chunks(branch);
         self.drop_branch_lists(branch);
-        self.forget_staleness(branch);
         self.discard_found(branch);
         self.frozen.remove(&branch);
         self.damage.remove(&branch);

@@ -6,7 +6,7 @@
 //!
 //! A large branch has too many replicas to queue in the command that erases it. Its pages of chunks therefore outlive
 //! it, until further commands have *swept* them into the queue. The same commands remove the stored rows of its
-//! snapshots.
+//! snapshots, and its records of stale replicas.
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::commands::op::{Apply, HoldRule};
@@ -15,7 +15,7 @@ use crate::core::tables::page_of;
 use crate::state::MetaState;
 use crate::stored::{GarbagePage, ReplicaId, ReplicasDeleted, Sweep, Unswept};
 use proto::control::StoredReplica;
-use proto::{BranchId, ChunkIndex, DriveId, Generation, Incarnation, LogIndex, ReplicaLocation};
+use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, ReplicaLocation};
 use std::collections::BTreeSet;
 
 /// The most pages that one command sweeps: 1,024 chunks.
@@ -46,6 +46,7 @@ impl MetaState {
         let may_begin = self.unswept.is_empty();
         self.unswept.insert(branch, Unswept { copies: chunks.copies().into(), replicas, step: 0 });
         self.unswept_chunks.insert(branch, chunks);
+        self.snapshots.mark_erased(branch);
         if may_begin {
             self.sweep(branch);
         }
@@ -65,6 +66,7 @@ impl MetaState {
         for _ in 0..SWEEP_PAGES {
             let Some(page) = chunks.pop_page() else { break };
             self.changed_pages.insert((branch, chunks.pages()));
+            self.staleness.remove(&(branch, chunks.pages()));
             for (chunk, config) in page {
                 for member in &config.members {
                     self.discard(branch, chunk, member.location);
@@ -75,12 +77,11 @@ impl MetaState {
         for drive in rest.replicas.keys() {
             self.record_change(Change::Garbage(DriveId(*drive)));
         }
-        let views = (branch, Generation(0))..=(branch, Generation(u32::MAX));
-        let rows = self.unswept_snapshots.range(views.clone()).take(SWEEP_SNAPSHOTS);
-        for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
-            self.unswept_snapshots.remove(&key);
+        for _ in 0..SWEEP_SNAPSHOTS {
+            let Some((key, row)) = self.snapshots.pop_erased(branch) else { break };
+            self.index.remove_snapshot(key, &row);
         }
-        if chunks.pages() > 0 || self.unswept_snapshots.range(views).next().is_some() {
+        if chunks.pages() > 0 || !self.snapshots.try_forget(branch) {
             self.unswept.insert(branch, rest);
             self.unswept_chunks.insert(branch, chunks);
         }

@@ -8,6 +8,7 @@ pub mod layouts;
 mod retention;
 pub mod rows;
 pub(crate) mod seal;
+pub mod snapshot_table;
 pub(crate) mod snapshots;
 pub mod survey;
 #[cfg(test)]

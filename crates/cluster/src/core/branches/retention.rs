@@ -34,15 +34,16 @@ impl MetaState {
     /// Returns the retained generations below the head: snapshots, including those being sealed, and fork
     /// points.
     pub fn retained(&self, branch: BranchId) -> Generations {
-        let mut retained = self.index.by_branch.get(&branch).map(|sets| sets.all.clone()).unwrap_or_default();
+        let mut retained = self.snapshot_sets(branch).map(|sets| sets.all.clone()).unwrap_or_default();
         self.forked_generations(branch).for_each(|generation| retained.insert(generation));
         retained
     }
 
     /// Returns the generations that would be retained without the rewind history.
     pub fn retained_without_history(&self, branch: BranchId) -> Generations {
-        let visible = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.visible);
+        let visible = self.snapshot_sets(branch).into_iter().flat_map(|sets| &sets.visible);
         let hidden = self.index.hidden.range((branch, Generation(0))..=(branch, LAST));
+        let hidden = hidden.filter(|view| self.snapshots.contains_key(view));
         let snapshots = visible.chain(hidden.map(|(_, generation)| generation));
         snapshots.copied().inspect(|_| Unit::View.count(1)).chain(self.forked_generations(branch)).collect()
     }

@@ -2,12 +2,14 @@
 //!
 //! `seal/` creates these rows. The features decide when they go.
 
+use crate::core::branches::snapshot_table::SnapshotTable;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
+use crate::core::tables::index::BranchSnapshots;
 use crate::state::MetaState;
 use crate::stored::{RewindPoint, Snapshot, SnapshotState};
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
-use proto::work::{Unit, ViewMap};
+use proto::work::Unit;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::{Marks, Relative, SnapshotPurpose};
@@ -17,14 +19,36 @@ type SnapshotKey = (BranchId, Generation);
 
 impl MetaState {
     /// Returns all snapshots, including hidden ones and those being sealed.
-    pub fn snapshots(&self) -> &ViewMap<(BranchId, Generation), Snapshot> {
+    pub fn snapshots(&self) -> &SnapshotTable {
         &self.snapshots
+    }
+
+    /// Returns the index of a branch's snapshots, unless it has none or has been erased.
+    pub(super) fn snapshot_sets(&self, branch: BranchId) -> Option<&BranchSnapshots> {
+        self.index.by_branch.get(&branch).filter(|_| !self.snapshots.is_erased(branch))
+    }
+
+    /// Returns the visible snapshot of a volume that is protected for the longest time after the date `at`, and the date
+    /// at which that protection ends.
+    pub(crate) fn longest_protection(&self, at: u64, volume: VolumeId) -> Option<(&Snapshot, u64)> {
+        let mut protected = Vec::new();
+        for branch in self.branches_of(volume) {
+            let Some(sets) = self.snapshot_sets(branch) else { continue };
+            // A protection lasts until it has ended on both clocks.
+            for (_, generation) in
+                sets.protected_by_date.last().into_iter().chain(sets.protected_by_uptime.last())
+            {
+                let row = &self.snapshots[&(branch, *generation)];
+                protected.extend(row.protected_until(at, self.uptime_ms()).map(|until_ms| (row, until_ms)));
+            }
+        }
+        protected.into_iter().max_by_key(|(_, until_ms)| *until_ms)
     }
 
     /// Returns the visible snapshots of a volume, oldest first.
     pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotKey, &Snapshot)> {
         let keys = self.branches_of(volume).flat_map(|branch| {
-            let visible = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.visible);
+            let visible = self.snapshot_sets(branch).into_iter().flat_map(|sets| &sets.visible);
             visible.map(move |generation| (branch, *generation))
         });
         keys.inspect(|_| Unit::View.count(1)).map(|key| (key, &self.snapshots[&key]))
@@ -32,14 +56,14 @@ impl MetaState {
 
     /// Returns the number of visible snapshots of a volume.
     pub(crate) fn snapshot_count(&self, volume: VolumeId) -> usize {
-        let sets = self.branches_of(volume).filter_map(|branch| self.index.by_branch.get(&branch));
+        let sets = self.branches_of(volume).filter_map(|branch| self.snapshot_sets(branch));
         sets.map(|sets| sets.visible.len()).sum()
     }
 
     /// Looks up a snapshot of a volume by name. Hidden snapshots are found too.
     pub fn snapshot_named(&self, volume: VolumeId, name: &str) -> Option<(SnapshotKey, &Snapshot)> {
         let key = *self.index.snapshots.get(&(volume, name.to_owned()))?;
-        Some((key, &self.snapshots[&key]))
+        Some((key, self.snapshots.get(&key)?))
     }
 
     /// Returns the snapshot if it is visible, sealed, and still has the expected name.
@@ -62,7 +86,7 @@ impl MetaState {
         &self,
         branch: BranchId,
     ) -> impl DoubleEndedIterator<Item = (SnapshotKey, RewindPoint)> + '_ {
-        let generations = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.points);
+        let generations = self.snapshot_sets(branch).into_iter().flat_map(|sets| &sets.points);
         generations.filter_map(move |generation| {
             Unit::View.count(1);
             let view = (branch, *generation);
@@ -182,8 +206,10 @@ impl MetaState {
         // After a jump of the wall clock, a later date can correspond to an earlier uptime.
         let is_shorter = row.protected_until(at, uptime_ms).is_some_and(|old| until_ms < old);
         let at_least = if is_shorter { 0 } else { row.protect_until_uptime_ms };
+        self.index.remove_snapshot(key, row);
         row.protect_until_ms = until_ms;
         row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
+        self.index.add_snapshot(key, row);
     }
 
     /// Replaces the labels, the marks and the purpose of a visible snapshot. It must stay visible.
@@ -201,15 +227,10 @@ impl MetaState {
         row.set_purpose(purpose);
     }
 
-    /// Removes all snapshots of a branch that is being erased, and any seal in progress. The branch's sweep removes
+    /// Hides all snapshots of a branch that is being erased, and ends any seal in progress. The branch's sweep removes
     /// their stored rows.
     pub(crate) fn forget_snapshots(&mut self, branch: BranchId) {
-        let rows = self.snapshots.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
-        for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
-            self.index.remove_snapshot(key, &self.snapshots[&key]);
-            // A move writes nothing, so the command stays small however long the history is.
-            self.snapshots.move_to(&mut self.unswept_snapshots, &key);
-        }
+        self.snapshots.mark_erased(branch);
         self.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
         self.index.sealing.remove(&branch);
     }

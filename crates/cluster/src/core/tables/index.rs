@@ -2,6 +2,8 @@
 //!
 //! The index is never stored. Command handlers update it together with the rows, and
 //! `MetaState::rebuild_index` derives it from scratch. `MetaState::check` verifies that both agree.
+//!
+//! The snapshots of an erased branch stay indexed until they are swept, although their table no longer returns them.
 
 use crate::core::branches::layouts::{LayoutRuns, Layouts, count_replicas};
 use crate::stored::Snapshot;
@@ -18,6 +20,10 @@ pub(crate) struct BranchSnapshots {
     pub(crate) points: BTreeSet<Generation>,
     /// The snapshots that administrators see.
     pub(crate) visible: BTreeSet<Generation>,
+    /// The visible snapshots that were given a protection, by the date at which it ends.
+    pub(crate) protected_by_date: BTreeSet<(u64, Generation)>,
+    /// The same snapshots, by the uptime at which their protection ends.
+    pub(crate) protected_by_uptime: BTreeSet<(u64, Generation)>,
 }
 
 /// The lookup tables of a [`MetaState`](crate::state::MetaState).
@@ -77,6 +83,10 @@ impl Index {
             self.hidden.insert(key);
         } else {
             of_branch.visible.insert(generation);
+            if row.protect_until_ms > 0 || row.protect_until_uptime_ms > 0 {
+                of_branch.protected_by_date.insert((row.protect_until_ms, generation));
+                of_branch.protected_by_uptime.insert((row.protect_until_uptime_ms, generation));
+            }
         }
         if let Some(run) = row.policy {
             self.scheduled.insert((run.slot_ms, branch, generation));
@@ -91,6 +101,8 @@ impl Index {
         of_branch.all.remove(generation);
         of_branch.points.remove(&generation);
         of_branch.visible.remove(&generation);
+        of_branch.protected_by_date.remove(&(row.protect_until_ms, generation));
+        of_branch.protected_by_uptime.remove(&(row.protect_until_uptime_ms, generation));
         if of_branch.all.is_empty() {
             self.by_branch.remove(&branch);
         }

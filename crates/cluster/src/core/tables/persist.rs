@@ -20,7 +20,6 @@ use std::sync::LazyLock;
 
 const HEADER: &str = "core.header";
 const CHUNKS: &str = "core.chunks";
-const SNAPSHOTS: &str = "core.snapshots";
 
 impl MetaState {
     /// Returns the names of all tables.
@@ -37,7 +36,6 @@ impl MetaState {
     pub(crate) fn take_changes(&mut self) -> Vec<KeyChange> {
         let mut changes = Vec::new();
         self.drain_changes("", &mut changes);
-        self.unswept_snapshots.drain_changes(SNAPSHOTS, &mut changes);
         for (branch, page) in std::mem::take(&mut self.changed_pages) {
             let chunks = self.chunks.get(&branch).or_else(|| self.unswept_chunks.get(&branch));
             let value = chunks.and_then(|chunks| chunks.row(page));
@@ -51,7 +49,6 @@ impl MetaState {
     pub fn rows(&self) -> impl Iterator<Item = Row> + use<> {
         let mut rows = Vec::new();
         self.dump("", &mut rows);
-        self.unswept_snapshots.dump(SNAPSHOTS, &mut rows);
         for (branch, chunks) in self.chunks.iter().chain(&self.unswept_chunks) {
             for page in 0..chunks.pages() {
                 let value = chunks.row(page).expect("the page exists");
@@ -93,10 +90,7 @@ impl MetaState {
     fn separate_unswept(&mut self) {
         for (branch, rest) in &self.unswept {
             self.unswept_chunks.insert(*branch, Chunks::new(rest.copies.try_into().unwrap_or(u8::MAX)));
-        }
-        let erased = self.snapshots.keys().filter(|(branch, _)| self.unswept.contains_key(branch));
-        for key in Vec::from_iter(erased.copied()) {
-            self.snapshots.move_to(&mut self.unswept_snapshots, &key);
+            self.snapshots.mark_erased(*branch);
         }
     }
 
@@ -200,7 +194,12 @@ impl MetaState {
     }
 
     fn index_snapshots(&self, derived: &mut Index) -> Result<(), LoadError> {
-        for ((branch, generation), s) in &self.snapshots {
+        for ((branch, generation), s) in self.snapshots.stored() {
+            if self.unswept.contains_key(branch) {
+                // The sweep removes the row from the index.
+                derived.add_snapshot((*branch, *generation), s);
+                continue;
+            }
             let Some(b) =
                 self.branches.get(branch).filter(|b| b.volume == s.volume && b.generation > *generation)
             else {
@@ -276,12 +275,13 @@ impl MetaState {
                 assert!(!seal.drained || seal.group.is_some(), "{id}: drained seal without a group");
             }
         }
-        for ((id, g), s) in &self.snapshots {
+        for ((id, g), s) in self.snapshots.iter() {
             let open = self.branches[id].unsealed;
             assert!(s.state() == SnapshotState::Sealing || *g < open, "{id} {g}: sealed but still writable");
         }
-        for (id, g) in self.unswept_snapshots.keys() {
-            assert!(self.unswept.contains_key(id), "{id} {g}: no sweep will remove the snapshot's row");
+        for ((id, g), _) in self.snapshots.stored() {
+            let is_unswept = self.unswept.contains_key(id);
+            assert_eq!(self.snapshots.is_erased(*id), is_unswept, "{id} {g}: only unswept rows are hidden");
         }
         self.check_staleness();
         assert!(self.pools_are_consistent(), "a placement refers to a missing pool, drive or volume");

@@ -167,8 +167,7 @@ pub(crate) fn check_snapshots_allow_delete(
     allow_clones: bool,
 ) -> Result<(), AdminRefusal> {
     let name = || state.volumes[&volume].name.clone();
-    let mut all = state.snapshots_of(volume);
-    if let Some((s, until_ms)) = all.find_map(|(_, s)| Some((s, s.protected_until(at, state.uptime_ms())?))) {
+    if let Some((s, until_ms)) = state.longest_protection(at, volume) {
         let full_name = format!("{}@{}", name(), s.name);
         return Err(AdminRefusal::Protected { name: full_name, until_ms });
     }
@@ -177,9 +176,12 @@ pub(crate) fn check_snapshots_allow_delete(
     if !clones.is_empty() {
         return Err(AdminRefusal::HasClones { name: name(), clones });
     }
+    if with_snapshots {
+        return Ok(());
+    }
     let wanted = || state.snapshots_of(volume).filter(|(_, s)| s.purpose().keeper() != Keeper::System);
     let count = wanted().count() as u64;
-    if count > 0 && !with_snapshots {
+    if count > 0 {
         let snapshots = wanted().take(NAMES_SHOWN_MAX).map(|(_, s)| s.name.clone()).collect();
         return Err(AdminRefusal::HasSnapshots { name: name(), count, snapshots });
     }

@@ -43,15 +43,6 @@ impl MetaState {
         }
     }
 
-    /// Removes the records of an erased branch.
-    pub(crate) fn forget_staleness(&mut self, branch: BranchId) {
-        let pages: Vec<u32> =
-            self.staleness.range((branch, 0)..=(branch, u32::MAX)).map(|(key, _)| key.1).collect();
-        for page in pages {
-            self.staleness.remove(&(branch, page));
-        }
-    }
-
     fn staleness_of(&self, branch: BranchId, chunk: ChunkIndex, member: &Member) -> Option<Staleness> {
         let page = self.staleness.get(&(branch, page_of(chunk)))?;
         page.replicas.get(&ReplicaId { chunk, incarnation: member.location.incarnation }).copied()
@@ -60,8 +51,9 @@ impl MetaState {
     /// Asserts that every record belongs to a stale member.
     pub(crate) fn check_staleness(&self) {
         for ((branch, _), page) in &self.staleness {
+            let chunks = self.chunks.get(branch).or(self.unswept_chunks.get(branch));
             for &ReplicaId { chunk, incarnation } in page.replicas.keys() {
-                let members = self.configuration(*branch, chunk).unwrap_or_default().members;
+                let members = chunks.and_then(|chunks| chunks.get(chunk)).unwrap_or_default().members;
                 let stale = members.iter().any(|m| m.location.incarnation == incarnation && !m.in_sync());
                 assert!(stale, "{branch} {chunk}: staleness record without a stale member");
             }

@@ -122,7 +122,10 @@ fn the_rows_of_an_erased_history_are_swept_across_a_restart() {
         let sweep = Sweep { branch, step: 1 };
         for (op, removed) in [(Op::from(delete), 256), (sweep.into(), 256), (sweep.into(), 0)] {
             let before = stored(&fleet);
-            fleet.apply(op);
+            let ((), work) = Work::measure(|| fleet.apply(op));
+            assert!(work.of(Unit::View) < 3 * 256, "{points} points: {work:?}");
+            assert!(fleet.state.snapshot_named(volume, "s0").is_none());
+            assert!(fleet.state.retained(branch).is_empty());
             assert!(fleet.state.snapshots().is_empty());
             assert_eq!(stored(&fleet), before.saturating_sub(removed));
             let changed = fleet.last_changes.iter().filter(|change| change.table == "core.snapshots").count();

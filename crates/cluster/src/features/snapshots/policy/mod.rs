@@ -147,9 +147,10 @@ pub(super) fn future_snapshot_check(view: &View, checks: &mut Vec<HealthCheck>) 
     let state = view.state;
     let wall_ms = view.core.stamp_ms();
     let latest_first = state.index().scheduled.iter().rev();
-    let mut future = latest_first
-        .take_while(|(slot_ms, ..)| is_in_future(*slot_ms, wall_ms))
-        .filter(|(_, branch, _)| state.volumes().contains_key(&state.branches()[branch].volume));
+    let mut future =
+        latest_first.take_while(|(slot_ms, ..)| is_in_future(*slot_ms, wall_ms)).filter(|(_, branch, _)| {
+            state.branches().get(branch).is_some_and(|row| state.volumes().contains_key(&row.volume))
+        });
     let Some((_, branch, generation)) = future.next() else { return };
     let count = counted(1 + future.count(), "scheduled snapshot");
     let example = state.snapshot_name(*branch, *generation);

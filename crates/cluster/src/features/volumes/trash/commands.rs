@@ -152,7 +152,7 @@ pub fn gives_way(state: &MetaState, at: u64, id: VolumeId) -> bool {
         && !state.has_frozen(id)
         && state.check_inventory_complete(id).is_ok()
         && state.clones_of_volume(id).is_empty()
-        && state.snapshots_of(id).all(|(_, s)| s.protected_until(at, state.uptime_ms()).is_none())
+        && state.longest_protection(at, id).is_none()
 }
 
 /// Erases the snapshots, policy bindings, unreferenced branches and key of the volume `name`, whose row has
