@@ -73,6 +73,8 @@ pub struct World {
     pub at_ms: u64,
     /// The part of `at_ms` that does not count as uptime.
     pub stopped_ms: u64,
+    /// Skips [`World::compare`] after each command, which is slow with a large volume.
+    pub is_unchecked: bool,
 }
 
 /// Returns the id of a node's drive in a [`World`].
@@ -142,7 +144,9 @@ impl World {
                 None => drop(self.rows.remove(&(table, key))),
             }
         }
-        self.compare();
+        if !self.is_unchecked {
+            self.compare();
+        }
         outcome.response
     }
 
@@ -248,6 +252,31 @@ impl World {
         assert_eq!(self.node(Detach { branch, epoch, clean: true }), MetaResponse::Ok);
         assert!(self.state.is_healthy(branch));
         (volume, branch)
+    }
+
+    /// Creates a cluster of five nodes with a ready volume `v` that has a session. As after a rebuild, each chunk is a
+    /// run of its own: even chunks are on nodes 1, 2 and 3, and odd ones on nodes 1, 4 and 3.
+    pub fn with_fragmented_volume(chunks: u16) -> (World, VolumeId, BranchId) {
+        let mut world = World::with_nodes(5);
+        world.is_unchecked = true;
+        let mut create = world.create_op("v", u64::from(chunks) * 16 * MIB, &[1, 2, 3]);
+        create.plan.groups.push([1, 4, 3].map(drive_of).to_vec());
+        create.plan.chunks = (0..chunks).map(|chunk| chunk % 2).collect();
+        let volume = world.create(create);
+        let branch = world.lookup("v").1;
+        let placement = world.state.branches()[&branch].placement;
+        world.node(created_op(branch, world.epoch(branch), placement));
+        assert!(world.state.is_healthy(branch));
+        (world, volume, branch)
+    }
+
+    /// Makes all replicas of the branch on node `n` stale. Each chunk must have one there.
+    pub fn drop_all_members(&mut self, branch: BranchId, n: u32) {
+        let chunks = self.state.chunks(branch).expect("the branch exists").iter();
+        let cause = ChangeCause::Disconnected;
+        let changes =
+            chunks.map(|(chunk, old)| to(&old, chunk.0, cause, drive_of(n), MemberState::Stale)).collect();
+        self.propose(branch, self.epoch(branch), changes);
     }
 
     pub fn epoch(&self, branch: BranchId) -> Epoch {

@@ -5,7 +5,7 @@ pub mod chunks;
 pub(crate) mod consolidate;
 pub(crate) mod garbage;
 pub mod layouts;
-mod retention;
+pub(crate) mod retention;
 pub mod rows;
 pub(crate) mod seal;
 pub mod snapshot_table;

@@ -14,15 +14,104 @@ use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{RetentionListsAcked, Seal};
 use proto::control::{MetaRefusal, MetaResponse};
+use proto::pages::{ChunkPage, PAGE_CHUNKS};
 use proto::work::Unit;
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, Generations,
-    Incarnation, RetentionList, Sealing, VolumeLabel,
+    Incarnation, MountId, RetentionList, Sealing, VolumeLabel,
 };
 use std::collections::BTreeSet;
 
 /// The upper bound for range queries over a branch's generations.
 const LAST: Generation = Generation(u32::MAX);
+
+/// A retention list whose incomplete replicas are being collected, page by page.
+///
+/// The finished list is as good as one that was computed at its index and then delayed. Its stale replicas come from the
+/// configurations at that index, so a later promotion or drop does not affect it. Its discarded replicas are read later.
+/// That is safe because a replica stays queued until it is erased, and never becomes a member again.
+#[derive(Debug)]
+pub(crate) struct ListDraft {
+    /// It must not be sent before [`ListDraft::advance`] has returned true.
+    pub list: RetentionList,
+    pub drive: DriveId,
+    /// The drive's newest confirmed mount at the list's index.
+    mount: Option<MountId>,
+    /// The configurations at the list's index, or nothing if the drive had no stale replica.
+    pages: Vec<ChunkPage>,
+    /// The first page that has not been visited.
+    next: u32,
+}
+
+impl ListDraft {
+    /// Returns whether the draft must be dropped. A new mount or inventory may reveal orphans in the visited pages.
+    pub fn is_outdated(&self, state: &MetaState) -> bool {
+        !state.pending_lists.contains_key(&(self.drive, self.list.branch))
+            || state.last_mount(self.drive) != self.mount
+            || state.awaits_inventory(self.drive)
+    }
+
+    /// Visits pages until their runs and replicas have used up `budget`. Returns whether the list is finished.
+    pub fn advance(&mut self, state: &MetaState, budget: &mut usize) -> bool {
+        while let Some(page) = self.next_page(state) {
+            if *budget == 0 {
+                return false;
+            }
+            let visited = self.add_stale(page) + self.add_removed(state, page);
+            *budget = budget.saturating_sub(visited);
+            self.next = page + 1;
+        }
+        true
+    }
+
+    /// Returns the next page that may have an incomplete replica.
+    fn next_page(&self, state: &MetaState) -> Option<u32> {
+        let branch = self.list.branch;
+        if self.pages.len() > self.next as usize {
+            return Some(self.next);
+        }
+        let mut discarded =
+            state.garbage.range((self.drive, branch, self.next)..=(self.drive, branch, u32::MAX));
+        discarded.next().map(|(key, _)| key.2)
+    }
+
+    /// Adds the stale members in a page, and returns the number of visited runs and replicas.
+    fn add_stale(&mut self, page: u32) -> usize {
+        let Some(encoded) = self.pages.get(page as usize) else { return 0 };
+        let drive = self.drive;
+        let mut first = page * PAGE_CHUNKS;
+        let mut visited = 0;
+        for run in encoded.runs() {
+            visited += 1;
+            if stale_on(&run.first, drive).is_some() {
+                let replica =
+                    |offset: u32| Some((ChunkIndex(first + offset), stale_on(&run.at(offset), drive)?));
+                self.list.incomplete.extend((0..run.chunks).filter_map(replica));
+                visited += run.chunks as usize;
+            }
+            first += run.chunks;
+        }
+        visited
+    }
+
+    /// Adds the replicas in a page that are no members but may still be on the drive, and returns the number of visited
+    /// replicas. They must not look complete to a reader with outdated locations.
+    fn add_removed(&mut self, state: &MetaState, page: u32) -> usize {
+        let branch = self.list.branch;
+        let mut visited = 0;
+        if let Some(discarded) = state.garbage.get(&(self.drive, branch, page)) {
+            visited += discarded.replicas.len();
+            Unit::Chunk.count(discarded.replicas.len());
+            self.list.incomplete.extend(discarded.iter());
+        }
+        visited
+    }
+}
+
+/// Returns the incarnation of the member on `drive`, if that member is stale.
+fn stale_on(config: &Configuration, drive: DriveId) -> Option<Incarnation> {
+    config.member(drive).filter(|member| !member.in_sync()).map(|member| member.location.incarnation)
+}
 
 impl MetaState {
     /// Returns the version of the current state, which orders retention lists and views.
@@ -95,17 +184,22 @@ impl MetaState {
         }
     }
 
-    /// Computes the current retention list of a branch for one drive.
+    /// Computes the current retention list of a branch for one drive in a single step. For tests and the simulator.
     pub fn retention_list(&self, branch: BranchId, drive: DriveId) -> Option<RetentionList> {
+        let mut unlimited = usize::MAX;
+        let mut draft = self.begin_list(branch, drive, &mut unlimited)?;
+        draft.advance(self, &mut unlimited).then_some(draft.list)
+    }
+
+    /// Begins the current list of a branch for one drive, and subtracts the visited entries from `budget`.
+    pub(crate) fn begin_list(
+        &self,
+        branch: BranchId,
+        drive: DriveId,
+        budget: &mut usize,
+    ) -> Option<ListDraft> {
         let row = self.branches.get(&branch)?;
-        // A discarded replica may still be on the drive. It must not look complete to a reader with outdated
-        // locations.
-        let pages = self.garbage.range((drive, branch, 0)..=(drive, branch, u32::MAX));
-        let discarded = pages.flat_map(|(_, page)| page.iter());
-        // The same holds for replicas that were found after a restore and belong to no configuration.
-        let left = self.found.get(&(branch, drive)).into_iter().flat_map(|f| &f.replicas);
-        let discarded = discarded.chain(left.map(|r| (r.chunk, r.incarnation)));
-        Some(RetentionList {
+        let list = RetentionList {
             branch,
             index: self.list_index(),
             last_incarnation: Incarnation(self.header.last_incarnation),
@@ -113,33 +207,21 @@ impl MetaState {
             head: row.generation,
             has_volume: self.is_named(branch),
             retained: self.retained(branch),
-            incomplete: self.stale_replicas_on(branch, drive).into_iter().chain(discarded).collect(),
+            incomplete: Vec::new(),
             label: self.label(branch),
             size: if row.pending_placement().is_none() { row.geometry.size } else { 0 },
-        })
+        };
+        // While one node is away, the lists of all other drives need no look at the chunks.
+        let has_stale = self.index.layouts.examples(branch).any(|config| stale_on(&config, drive).is_some());
+        let pages = if has_stale { self.chunks[&branch].encoded() } else { Vec::new() };
+        *budget = budget.saturating_sub(list.retained.ranges().len() + pages.len());
+        let found = self.found.get(&(branch, drive)).into_iter().flat_map(|f| &f.replicas);
+        let list = RetentionList { incomplete: found.map(|r| (r.chunk, r.incarnation)).collect(), ..list };
+        Some(ListDraft { list, drive, mount: self.last_mount(drive), pages, next: 0 })
     }
 
-    fn stale_replicas_on(&self, branch: BranchId, drive: DriveId) -> Vec<(ChunkIndex, Incarnation)> {
-        let stale = |configuration: &Configuration| {
-            configuration
-                .member(drive)
-                .filter(|member| !member.in_sync())
-                .map(|member| member.location.incarnation)
-        };
-        let mut replicas = Vec::new();
-        // While one node is away, the lists of all other drives need no look at the chunks.
-        if self.index.layouts.of(branch).all(|(layout, _)| stale(&layout.example()).is_none()) {
-            return replicas;
-        }
-        let mut first = 0;
-        for run in self.chunks[&branch].runs() {
-            if stale(&run.first).is_some() {
-                let replica = |offset| Some((ChunkIndex(first + offset), stale(&run.at(offset))?));
-                replicas.extend((0..run.chunks).filter_map(replica));
-            }
-            first += run.chunks;
-        }
-        replicas
+    fn last_mount(&self, drive: DriveId) -> Option<MountId> {
+        self.drives.get(&drive)?.mounts.last().copied()
     }
 
     /// Returns the unacknowledged lists in drive order, each with the index at which it last changed.

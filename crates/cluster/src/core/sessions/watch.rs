@@ -8,6 +8,7 @@
 //! retention lists are repeated until they are acknowledged.
 
 use crate::core::branches::chunks::is_healthy;
+use crate::core::branches::retention::ListDraft;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::core::sessions::limits::SentLimits;
@@ -56,8 +57,17 @@ struct ListSchedule {
     queue: BTreeSet<(Time, DriveId, BranchId)>,
     /// The earliest time to which a change can advance each list.
     earliest: BTreeMap<(DriveId, BranchId), Time>,
+    /// The list that the previous step has left unfinished. A new leader begins it again, because it is still pending.
+    draft: Option<ListDraft>,
 }
 impl ListSchedule {
+    /// Keeps the next list back until `earliest`, even if a change has already made it due.
+    fn pace(&mut self, drive: DriveId, branch: BranchId, earliest: Time) {
+        self.earliest.insert((drive, branch), earliest);
+        if self.due.get(&(drive, branch)).is_some_and(|due| *due < earliest) {
+            self.set(drive, branch, earliest);
+        }
+    }
     fn set(&mut self, drive: DriveId, branch: BranchId, due: Time) {
         if let Some(old) = self.due.insert((drive, branch), due) {
             self.queue.remove(&(old, drive, branch));
@@ -124,6 +134,9 @@ impl Watch {
         }
     }
     pub(crate) fn next_wake(&self) -> Time {
+        if self.lists.draft.is_some() {
+            return Time::ZERO;
+        }
         let list = self.lists.queue.first().map(|(due, ..)| *due);
         self.deletes.values().map(|t| t.due).chain(list).chain(self.acks_due).min().unwrap_or(Time::NEVER)
     }
@@ -151,7 +164,7 @@ const DELETE_RETRY: Span = Span::secs(10);
 /// The maximum number of retention lists in one update.
 const LIST_BATCH: usize = 64;
 
-/// A step builds no further retention list once its lists name this many ranges of views and incomplete replicas.
+/// The ranges of views, runs of chunks and incomplete replicas that one step visits for retention lists.
 const LIST_ENTRIES_PER_STEP: usize = 4096;
 
 /// The next list for a drive and branch waits this long for each 1,024 incomplete replicas in the previous one. Each
@@ -320,10 +333,38 @@ impl Core {
     /// until it opens its stream.
     fn send_retention_lists(&mut self, state: &MetaState) {
         let mut lists: BTreeMap<DriveId, Vec<RetentionList>> = BTreeMap::new();
-        let mut named = 0;
+        let mut budget = LIST_ENTRIES_PER_STEP;
+        // The lists that are left stay due, and follow in the next step.
+        while budget > 0 {
+            let Some(mut draft) = self.next_list(state, &mut budget) else { break };
+            if !draft.advance(state, &mut budget) {
+                self.watch.lists.draft = Some(draft);
+                break;
+            }
+            let pause = Span(LIST_PACE.0 * (draft.list.incomplete.len() / 1024) as u64);
+            self.watch.lists.pace(draft.drive, draft.list.branch, self.now + pause);
+            lists.entry(draft.drive).or_default().push(draft.list);
+        }
+        for (drive, lists) in lists {
+            let node = state.drives()[&drive].node;
+            let mut rest = lists.into_iter();
+            while !rest.as_slice().is_empty() {
+                let lists = rest.by_ref().take(LIST_BATCH).collect();
+                self.notify(node, WatchUpdate::Retention { drive, lists });
+            }
+        }
+    }
+
+    /// Returns the unfinished list, or else begins one that is due.
+    fn next_list(&mut self, state: &MetaState, budget: &mut usize) -> Option<ListDraft> {
+        if let Some(draft) = self.watch.lists.draft.take() {
+            if !draft.is_outdated(state) {
+                return Some(draft);
+            }
+            self.watch.lists.set(draft.drive, draft.list.branch, Time::ZERO);
+        }
         while let Some((due, drive, branch)) = self.watch.lists.queue.first().copied() {
-            // The lists that are left stay due, and follow in the next step.
-            if due > self.now || named >= LIST_ENTRIES_PER_STEP {
+            if due > self.now {
                 break;
             }
             let node = state.drives().get(&drive).map(|d| d.node);
@@ -339,19 +380,11 @@ impl Core {
                 continue;
             }
             self.watch.lists.set(drive, branch, if watched { self.now + LIST_RETRY } else { Time::NEVER });
-            if watched && let Some(list) = state.retention_list(branch, drive) {
-                let pause = Span(LIST_PACE.0 * (list.incomplete.len() / 1024) as u64);
-                self.watch.lists.earliest.insert((drive, branch), self.now + pause);
-                named += list.retained.ranges().len() + list.incomplete.len();
-                lists.entry(drive).or_default().push(list);
+            if watched && let Some(draft) = state.begin_list(branch, drive, budget) {
+                return Some(draft);
             }
         }
-        for (drive, lists) in lists {
-            let node = state.drives()[&drive].node;
-            for batch in lists.chunks(LIST_BATCH) {
-                self.notify(node, WatchUpdate::Retention { drive, lists: batch.to_vec() });
-            }
-        }
+        None
     }
 
     /// Sends the access list if it has changed. It is compared, and not derived from the change log, because many

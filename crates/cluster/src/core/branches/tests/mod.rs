@@ -1,3 +1,4 @@
 //! Tests of branches.
 
+mod list_costs;
 mod seals;
