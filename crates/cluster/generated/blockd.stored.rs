@@ -523,6 +523,39 @@ impl ::prost::Name for Unswept {
         "/blockd.stored.Unswept".into()
     }
 }
+/// The progress of a pass over the chunks of a branch.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct PageCursor {
+    /// The first page that has not been visited.
+    #[prost(uint32, required, tag = "1")]
+    pub page: u32,
+}
+impl ::prost::Name for PageCursor {
+    const NAME: &'static str = "PageCursor";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.PageCursor".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.PageCursor".into()
+    }
+}
+/// Continues the work that earlier commands have left. Steps are numbered consecutively, so a duplicate has no effect.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct BacklogStep {
+    #[prost(uint64, required, tag = "1")]
+    pub number: u64,
+}
+impl ::prost::Name for BacklogStep {
+    const NAME: &'static str = "BacklogStep";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.BacklogStep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.BacklogStep".into()
+    }
+}
 /// Starts sealing snapshots. Several items form a group, which is sealed atomically.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotCreate {
@@ -2922,6 +2955,9 @@ pub struct Header {
     /// The last schedule ID allocated.
     #[prost(uint64, required, tag = "14")]
     pub last_schedule: u64,
+    /// The number of the last `BacklogStep`.
+    #[prost(uint64, optional, tag = "15")]
+    pub last_backlog_step: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Header {
     const NAME: &'static str = "Header";

@@ -291,6 +291,7 @@ impl Service {
             self.core.propose_for_node(token, None, op);
         }
         self.core.maintain_uptime(state);
+        self.core.maintain_backlog(state);
         self.core.maintain_liveness(state);
         self.core.maintain_freezes(state);
         self.core.maintain_seals(state);

@@ -22,8 +22,8 @@ use crate::core::tables::index::Index;
 use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
 use crate::stored::{
     AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, Frozen, GarbagePage, Header, Hold,
-    Node, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings, StalenessPage,
-    Trashed, Unswept, Volume, VolumePlacement,
+    Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings,
+    StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
 };
 use proto::access::AccessList;
 use proto::control::MetaResponse;
@@ -74,6 +74,8 @@ schema::tables! {
         /// Replicas that drives still have to erase, by drive, branch and page of chunks.
         pub(crate) garbage: ItemTable<(DriveId, BranchId, u32), GarbagePage>,
         pub(crate) unswept: Table<BranchId, Unswept>,
+        /// The branches whose configurations may still name the previous node of a moved drive.
+        pub(crate) readdressing: Table<BranchId, PageCursor>,
         pub(crate) jobs: Table<JobId, JobRow>,
         pub(crate) schedules: Table<ScheduleId, ScheduleRow>,
         pub(crate) schedule_runs: Table<(VolumeId, ScheduleId), ScheduleRun>,

@@ -1,5 +1,6 @@
 //! The volatile state of the leader that all features share, and its responses to nodes and administrators.
 
+use crate::core::branches::backlog::BacklogTimer;
 use crate::core::branches::consolidate::Consolidations;
 use crate::core::branches::seal::SealTracker;
 use crate::core::branches::seal::freeze::Freezes;
@@ -119,6 +120,7 @@ pub(crate) struct Core {
     pub(super) next_damage_check: Time,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
+    pub(crate) backlog: BacklogTimer,
     pub(crate) notices: VecDeque<Notice>,
     /// The results of administrators' commands that the dispatcher has yet to turn into responses.
     pub(crate) results: VecDeque<(Token, Result<AdminResponse, AdminRefusal>)>,
@@ -192,6 +194,7 @@ impl Core {
             self.uptime.next_wake(),
             self.mounts.next_wake(),
             self.inventory.next_wake(),
+            self.backlog.next_wake(),
         ];
         timers.into_iter().fold(Time::NEVER, Time::min)
     }

@@ -75,6 +75,8 @@ pub struct World {
     pub stopped_ms: u64,
     /// Skips [`World::compare`] after each command, which is slow with a large volume.
     pub is_unchecked: bool,
+    /// The most units of work in one command.
+    pub longest_step: u64,
 }
 
 /// Returns the id of a node's drive in a [`World`].
@@ -137,7 +139,9 @@ impl World {
             op: op.into(),
         };
         let command = Command::decode(&command.encode()).expect("an encoded command decodes");
-        let outcome = self.state.apply(LogIndex(self.index), &command);
+        let index = LogIndex(self.index);
+        let (outcome, work) = proto::work::Work::measure(|| self.state.apply(index, &command));
+        self.longest_step = self.longest_step.max(work.total());
         for KeyChange { table, key, value } in outcome.changes {
             match value {
                 Some(v) => drop(self.rows.insert((table, key), v)),
@@ -277,6 +281,20 @@ impl World {
         let changes =
             chunks.map(|(chunk, old)| to(&old, chunk.0, cause, drive_of(n), MemberState::Stale)).collect();
         self.propose(branch, self.epoch(branch), changes);
+    }
+
+    /// Replaces the state with the one that its rows give, as the start of a metad does.
+    pub fn restart(&mut self) {
+        self.compare();
+        self.state = MetaState::load(self.state.rows()).expect("rows are readable");
+    }
+
+    /// Takes a step of the backlog, and checks that its duplicate is ignored. Returns false if the backlog is empty.
+    pub fn step_backlog(&mut self) -> bool {
+        let Some(step) = self.state.next_backlog_step() else { return false };
+        assert!(self.internal(step));
+        assert!(!self.internal(step));
+        true
     }
 
     pub fn epoch(&self, branch: BranchId) -> Epoch {

@@ -71,6 +71,7 @@ impl MetaState {
         self.drop_branch_lists(branch);
         self.discard_found(branch);
         self.frozen.remove(&branch);
+        self.readdressing.remove(&branch);
         self.damage.remove(&branch);
         self.branches.remove(&branch);
         self.announce(Fact::BranchRemoved(branch));

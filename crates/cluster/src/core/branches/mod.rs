@@ -1,5 +1,6 @@
 //! The branches that hold the data of volumes: their chunks, their sealed generations and their erasure.
 
+pub(crate) mod backlog;
 mod branch_tree;
 pub mod chunks;
 pub(crate) mod consolidate;
@@ -18,13 +19,14 @@ mod volumes;
 
 use crate::registry::Registry;
 use crate::stored::{
-    AbortedSealFlushed, Consolidate, ReplicasDeleted, RetentionListsAcked, SealAbort, Sealed, SnapshotCreate,
-    Sweep,
+    AbortedSealFlushed, BacklogStep, Consolidate, ReplicasDeleted, RetentionListsAcked, SealAbort, Sealed,
+    SnapshotCreate, Sweep,
 };
 
 pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<Consolidate>();
     registry.command::<Sweep>();
+    registry.command::<BacklogStep>();
     registry.command::<ReplicasDeleted>();
     registry.command::<RetentionListsAcked>();
     registry.command::<SnapshotCreate>();

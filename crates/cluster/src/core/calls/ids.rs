@@ -82,6 +82,8 @@ pub(crate) enum ProposalKey {
     Purge(proto::VolumeId),
     /// The next part of an erased branch.
     Sweep,
+    /// The next step of the backlog.
+    Backlog,
     /// The early end of rewind points, or of a volume in the trash, whose space is needed.
     Evict,
     /// The move of an expired volume to the trash.

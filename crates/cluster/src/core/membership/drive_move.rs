@@ -2,8 +2,16 @@
 //!
 //! The command repeats the checks that depend only on the state. The leader adds what it knows from heartbeats.
 //!
-//! Invariant: every replica keeps its incarnation, and none enters or leaves an in-sync set.
+//! The command changes the drive's row and fences the sessions of its branches. Their configurations are then rewritten
+//! page by page (`core/branches/backlog.rs`). Each page takes the nodes from the current rows of the drives, so a
+//! second move only has to begin the pass again.
+//!
+//! # Invariants
+//!
+//! - Every replica keeps its incarnation, and none enters or leaves an in-sync set.
+//! - No session opens on a branch during its pass, so a session never knows two nodes for one drive.
 
+use crate::core::branches::layouts::LayoutRuns;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::leader::Core;
@@ -11,7 +19,7 @@ use crate::core::membership::nodes::no_node;
 use crate::core::tables::changelog::Change;
 use crate::registry::View;
 use crate::state::MetaState;
-use crate::stored::DriveMove;
+use crate::stored::{DriveMove, PageCursor};
 use errors::{ErrorCode, Failure};
 use proto::pages::{ChunkPage, ChunkRun};
 use proto::{BranchId, Configuration, DriveId, Member, MemberState, MountId, NodeId};
@@ -58,32 +66,45 @@ impl MetaState {
         has_changed
     }
 
+    /// Rewrites the next page that may name the previous node of a drive, if there is one. Returns its number of runs.
+    ///
     /// This bypasses `set_chunks`, which would take the old locations for removed replicas and have them erased.
-    fn readdress_branch(&mut self, at: u64, branch: BranchId) {
-        // Recovery compares the numbers and the epoch of a frozen branch with those on the drives.
+    pub(crate) fn readdress_next(&mut self, at: u64) -> Option<usize> {
+        let (branch, PageCursor { page }) = self.readdressing.pop_first()?;
+        // Recovery compares the numbers of a frozen branch with those on the drives.
         let is_frozen = self.is_frozen(branch);
-        for page in 0..self.chunks[&branch].pages() {
-            // The chunks of a run differ only in their incarnations, so the first one stands for all.
-            let mut runs = self.chunks[&branch].page_runs(page);
-            let mut has_changed = false;
-            for ChunkRun { first, .. } in &mut runs {
-                if self.readdress(first) {
-                    first.number.0 += u64::from(first.number.0 > 0 && !is_frozen);
-                    has_changed = true;
-                }
+        let copies = self.chunks[&branch].copies();
+        let mut old = LayoutRuns::default();
+        let mut new = LayoutRuns::default();
+        let mut runs = self.chunks[&branch].page_runs(page);
+        let visited = runs.len();
+        let mut has_changed = false;
+        // The chunks of a run differ only in their incarnations, so the first one stands for all.
+        for ChunkRun { first, chunks } in &mut runs {
+            old.push_many(first, copies, *chunks);
+            if self.readdress(first) {
+                first.number.0 += u64::from(first.number.0 > 0 && !is_frozen);
+                has_changed = true;
             }
-            if has_changed {
-                let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
-                chunks.put_page(page, ChunkPage::encode(runs));
-                self.changed_pages.insert((branch, page));
-            }
+            new.push_many(first, copies, *chunks);
         }
-        self.index.layouts.remove_branch(branch);
-        self.index.layouts.add(branch, self.chunks[&branch].layouts());
-        self.update_branch_health(at, branch);
-        if !is_frozen {
-            self.restart_session(branch);
+        let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
+        let was_healthy = chunks.unhealthy() == 0;
+        if has_changed {
+            chunks.put_page(page, ChunkPage::encode(runs));
+            self.changed_pages.insert((branch, page));
+            self.index.layouts.remove(branch, old);
+            self.index.layouts.add(branch, new);
         }
+        let is_healthy = chunks.unhealthy() == 0;
+        let is_last = page + 1 == chunks.pages();
+        if !is_last {
+            self.readdressing.insert(branch, PageCursor { page: page + 1 });
+        }
+        if is_last || is_healthy != was_healthy {
+            self.update_branch_health(at, branch);
+        }
+        Some(visited)
     }
 
     /// Makes the branch's node open a new session, whose recovery fences and examines the drive in its new place. A
@@ -135,7 +156,14 @@ impl Apply for DriveMove {
                 branches.insert(branch);
             }
         }
-        branches.into_iter().for_each(|branch| state.readdress_branch(at, branch));
+        for branch in branches {
+            state.readdressing.insert(branch, PageCursor::default());
+            // Recovery compares the epoch of a frozen branch with those on the drives.
+            if !state.is_frozen(branch) {
+                state.restart_session(branch);
+            }
+        }
+        state.work_on_backlog(at);
         state.record_change(Change::Nodes);
         state.log_event(
             at,

@@ -157,6 +157,10 @@ impl MetaState {
     /// Returns the branch's number of copies if it has a session with this epoch.
     fn copies_if_current(&self, branch: BranchId, epoch: Epoch) -> Option<u8> {
         let row = self.branches.get(&branch)?;
+        if self.readdressing.contains_key(&branch) {
+            // The session has been fenced, and the plan may rest on the previous node of a moved drive.
+            return None;
+        }
         (row.epoch == epoch && row.session.is_some()).then_some(row.class.copies())
     }
 

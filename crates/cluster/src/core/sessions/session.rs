@@ -156,6 +156,10 @@ impl MetaState {
         if self.is_frozen(branch) {
             return refused(MetaRefusal::Frozen);
         }
+        if self.readdressing.contains_key(&branch) {
+            // The session would know two nodes for a moved drive. Its node retries, and its guest keeps its claim.
+            return refused(MetaRefusal::NotReady);
+        }
         // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
         if request.kind == SessionKind::Guest && !self.is_live(branch) {
             return refused(MetaRefusal::NoSuchVolume);

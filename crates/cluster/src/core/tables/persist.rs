@@ -162,6 +162,11 @@ impl MetaState {
         if self.frozen.keys().any(|b| !self.branches.contains_key(b)) {
             return Err(LoadError::Inconsistent("a frozen branch does not exist"));
         }
+        for (branch, cursor) in &self.readdressing {
+            if self.chunks.get(branch).is_none_or(|chunks| cursor.page >= chunks.pages()) {
+                return Err(LoadError::Inconsistent("the move of a drive continues at a missing page"));
+            }
+        }
         if self.trash.keys().any(|id| self.volumes.contains_key(id)) {
             return Err(LoadError::Inconsistent("a volume is both live and in the trash"));
         }

@@ -69,7 +69,9 @@ fn branch_losses(
     let min = state.branches()[&branch].min_in_force();
     let mut found: BTreeMap<ImpactKind, u32> = BTreeMap::new();
     let pages = (0..chunks.pages()).filter(|p| drives.iter().any(|d| chunks.page_has_drive(*p, *d)));
-    for (_, config) in pages.flat_map(|p| chunks.page(p)).filter(|(_, config)| config.number.0 > 0) {
+    for (_, mut config) in pages.flat_map(|p| chunks.page(p)).filter(|(_, config)| config.number.0 > 0) {
+        // The page may still name the previous node of a drive that has just moved.
+        state.readdress(&mut config);
         if let Some(loss) = chunk_loss(core, state, branch, &config, id, min) {
             *found.entry(loss).or_default() += 1;
         }

@@ -159,7 +159,12 @@ fn moving_a_drive_visits_runs_and_not_chunks() {
         let mounts =
             vec![SliceMounts { slice: drive(3), mounts: fleet.state.drives()[&drive(3)].mounts.clone() }];
         let op = DriveMove { drive: drive(3), to: NodeId(2), mounts };
-        let ((), work) = Work::measure(|| fleet.apply(op));
+        let ((), work) = Work::measure(|| {
+            fleet.apply(op);
+            while let Some(step) = fleet.state.next_backlog_step() {
+                fleet.apply(step);
+            }
+        });
         assert!(work.of(Unit::Chunk) < u64::from(before.count()), "{work:?}");
         let after = fleet.state.chunks(branch).expect("it still exists");
         for ((_, old), (_, new)) in before.iter().zip(after.iter()) {

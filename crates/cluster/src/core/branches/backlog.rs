@@ -1,0 +1,83 @@
+//! Continues the passes over chunks that are too long for one command.
+//!
+//! The command that causes the work takes the first step, which is enough for small volumes. The leader proposes a
+//! [`BacklogStep`] for each further one. All progress is in stored rows, so a new leader or a restarted metad continues
+//! where the last step has ended.
+
+use crate::core::calls::ids::ProposalKey;
+use crate::core::commands::op::{Apply, HoldRule};
+use crate::core::leader::Core;
+use crate::state::MetaState;
+use crate::stored::BacklogStep;
+use proto::{Span, Time};
+
+/// The number of chunks, or of runs of similar chunks, after which a step ends.
+const STEP_CHUNKS: usize = 2048;
+/// The least that a visit of a page or a branch counts for. This limits the rows that a step writes.
+const VISIT_MIN: usize = 8;
+/// The delay before a step that was not committed is proposed again.
+const RETRY: Span = Span::millis(20);
+
+impl MetaState {
+    /// Returns the command that continues the backlog, unless that is empty.
+    pub(crate) fn next_backlog_step(&self) -> Option<BacklogStep> {
+        let has_work = !self.readdressing.is_empty();
+        has_work.then(|| BacklogStep { number: self.header.last_backlog_step.unwrap_or(0) + 1 })
+    }
+
+    /// Takes one step.
+    pub(crate) fn work_on_backlog(&mut self, at: u64) {
+        let mut visited = 0;
+        while visited < STEP_CHUNKS {
+            let Some(chunks) = self.readdress_next(at) else { break };
+            visited += chunks.max(VISIT_MIN);
+        }
+    }
+}
+
+impl Apply for BacklogStep {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        if state.next_backlog_step() != Some(*self) {
+            return false;
+        }
+        state.header.last_backlog_step = Some(self.number);
+        state.work_on_backlog(at);
+        true
+    }
+}
+
+/// Decides when the leader proposes a step.
+#[derive(Debug, Default)]
+pub(crate) struct BacklogTimer {
+    proposed: Option<BacklogStep>,
+    /// `None` while the backlog is empty.
+    retry_at: Option<Time>,
+}
+
+impl BacklogTimer {
+    pub fn next_wake(&self) -> Time {
+        self.retry_at.unwrap_or(Time::NEVER)
+    }
+}
+
+impl Core {
+    pub(crate) fn maintain_backlog(&mut self, state: &MetaState) {
+        let Some(step) = state.next_backlog_step() else {
+            self.backlog = BacklogTimer::default();
+            return;
+        };
+        if self.backlog.proposed == Some(step) && self.now < self.backlog.next_wake() {
+            return;
+        }
+        self.backlog.retry_at = Some(self.now + RETRY);
+        if self.propose_internal(ProposalKey::Backlog, step.into()) {
+            self.backlog.proposed = Some(step);
+        }
+    }
+}
