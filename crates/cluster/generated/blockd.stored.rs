@@ -2426,6 +2426,23 @@ impl ::prost::Name for Frozen {
         "/blockd.stored.Frozen".into()
     }
 }
+/// The replicas that a drive has reported among one page of chunks.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FoundPage {
+    /// At least one replica, ordered by chunk.
+    #[prost(message, repeated, tag = "1")]
+    pub replicas: ::prost::alloc::vec::Vec<::proto::inventory::ReplicaInventory>,
+}
+impl ::prost::Name for FoundPage {
+    const NAME: &'static str = "FoundPage";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.FoundPage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.FoundPage".into()
+    }
+}
 /// The stale replicas among one page of chunks.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StalenessPage {

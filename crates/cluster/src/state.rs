@@ -17,12 +17,13 @@ use crate::core::branches::chunks::Chunks;
 use crate::core::branches::snapshot_table::SnapshotTable;
 use crate::core::commands::answer::{Outcome, Response};
 use crate::core::commands::command::Command;
+use crate::core::recovery::Draft;
 use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
 use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
 use crate::stored::{
-    AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, Frozen, GarbagePage, Header, Hold,
-    Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings,
+    AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, FoundPage, Frozen, GarbagePage, Header,
+    Hold, Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings,
     StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
 };
 use proto::access::AccessList;
@@ -82,8 +83,14 @@ schema::tables! {
         /// Has its row once the metadata has been restored.
         pub(crate) recovery: Table<(), Recovery>,
         pub(crate) frozen: Table<BranchId, Frozen>,
-        /// Replicas that drives reported after a restore and that no configuration contains yet.
+        /// The branches that drives reported after a restore. Their `replicas` are empty, and are in `found_pages`.
         pub(crate) found: Table<(BranchId, DriveId), BranchInventory>,
+        /// The reported replicas that have not been recognized as members of a configuration, by page of chunks.
+        pub(crate) found_pages: ItemTable<(BranchId, DriveId, u32), FoundPage>,
+        /// The branches that recovery has to examine. The cursor is for pruning those that are already installed.
+        pub(crate) unexamined: Table<BranchId, PageCursor>,
+        /// The progress of each of the `drafts`.
+        pub(crate) drafted: Table<BranchId, PageCursor>,
         pub(crate) responses: Table<RequestId, CachedResponse>,
         pub(crate) events: Table<u64, v1::Event>,
         pub(crate) audit_head: Single<AuditHead>,
@@ -96,6 +103,8 @@ schema::tables! {
         pub(crate) unswept_chunks: BTreeMap<BranchId, Chunks>,
         /// The pages of both that the current command has written or removed.
         pub(crate) changed_pages: BTreeSet<(BranchId, u32)>,
+        /// The reconstructed chunks of frozen and found branches. They are derived from the rows.
+        pub(crate) drafts: BTreeMap<BranchId, Draft>,
         pub(crate) index: Index,
         pub(crate) changelog: ChangeLog,
     }
@@ -119,10 +128,14 @@ impl MetaState {
         let cached = command.request.and_then(|r| self.cached_response(r));
         let response = cached.unwrap_or_else(|| {
             let last_event = self.header.last_event;
+            let basis = self.recovery_basis();
             let response = match self.check_hold(command) {
                 Ok(()) => command.op.apply(self, command.at_ms),
                 Err(refusal) => Response::Admin(Err(refusal)),
             };
+            if self.recovery_basis() != basis {
+                self.restart_examination(command.at_ms);
+            }
             self.audit_command(command, &response, last_event);
             self.grant_to_creator(command, &response);
             self.attribute_events(command, &response, last_event);
@@ -156,8 +169,8 @@ impl MetaState {
         &self.index
     }
 
-    /// Returns the replicas that drives reported after a restore and that no configuration contains yet.
-    pub fn found_replicas(&self) -> &BTreeMap<(BranchId, DriveId), BranchInventory> {
+    /// Returns the branches of which drives have reported replicas that no configuration is known to contain.
+    pub fn found_branches(&self) -> &BTreeMap<(BranchId, DriveId), BranchInventory> {
         &self.found
     }
 

@@ -12,7 +12,7 @@ use proto::compat::{Build, FeatureLevel};
 use proto::control::clients::ClientReport;
 use proto::control::damage::BadRun;
 use proto::control::{ChunkChange, Corruption, MetaResponse, SessionKind, StoredReplica, VolumeRef};
-use proto::inventory::BranchInventory;
+use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::keys::{DataKeyId, WrappedKey};
 use proto::{
     BranchId, ChunkIndex, ClusterId, CommitIndex, ConfigNumber, DriveId, Epoch, Generation, Geometry,
@@ -71,7 +71,7 @@ fn every_type_with_its_own_encoding_passes_the_strict_decoder() {
         ($($type:ident),+) => { $(trips.check(concat!("values.", stringify!($type)), fixtures::samples::<$type>());)+ };
     }
     sampled!(BadRun, BranchInventory, Build, ChunkChange, ClientReport, Corruption, MetaResponse);
-    sampled!(Geometry, Level, SessionKind, StoredReplica, VolumeRef);
+    sampled!(Geometry, Level, ReplicaInventory, SessionKind, StoredReplica, VolumeRef);
 
     let key = WrappedKey { id: DataKeyId(1), wrapping_key: "a".into(), ciphertext: "b".into() };
     trips.check("values.WrappedKey", [key]);

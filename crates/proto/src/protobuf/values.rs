@@ -5,7 +5,7 @@ use crate::control::clients::ClientReport;
 use crate::control::damage::BadRun;
 use crate::control::{ChunkChange, Corruption, MetaResponse, SessionKind, StoredReplica, VolumeRef};
 use crate::ids::*;
-use crate::inventory::BranchInventory;
+use crate::inventory::{BranchInventory, ReplicaInventory};
 use crate::keys::{DataKeyId, WrappedKey};
 use crate::{CommitIndex, Geometry, Level, impl_message};
 
@@ -84,7 +84,7 @@ macro_rules! control_values {
 }
 
 control_values!(BadRun, BranchInventory, Build, ChunkChange, ClientReport);
-control_values!(Corruption, MetaResponse, StoredReplica, VolumeRef);
+control_values!(Corruption, MetaResponse, ReplicaInventory, StoredReplica, VolumeRef);
 
 /// Names the values that are rows by themselves.
 macro_rules! names {

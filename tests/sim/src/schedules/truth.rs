@@ -4,7 +4,7 @@
 //! but never a date, an age or a user.
 
 use crate::world::Failure;
-use cluster::stored::{Adopt, Inventory, SnapshotState, VolumeExpire};
+use cluster::stored::{Adopt, BacklogStep, Inventory, SnapshotState, VolumeExpire};
 use cluster::{MetaState, Op};
 use proto::{BranchId, Epoch, Generation, NodeId};
 use schedule::calendar::{HOUR, MINUTE};
@@ -156,7 +156,7 @@ impl Truth {
         let snapshots = std::mem::take(&mut self.snapshots);
         self.load(state);
         // These commands repeat the changes that a restore has undone.
-        if op.is::<Inventory>() || op.is::<Adopt>() {
+        if op.is::<Inventory>() || op.is::<Adopt>() || op.is::<BacklogStep>() {
             return;
         }
         for branch in BTreeSet::from_iter(volumes.keys().chain(self.volumes.keys()).copied()) {

@@ -5,6 +5,7 @@
 
 use crate::core::branches::layouts::LayoutRuns;
 use crate::state::MetaState;
+use proto::limits::MEMBERS_MAX;
 use proto::pages::{ChunkPage, ChunkRun, PAGE_CHUNKS};
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, MemberState};
 use std::collections::BTreeMap;
@@ -18,6 +19,8 @@ struct Page {
     /// The number of chunks that are created but unhealthy.
     unhealthy: u32,
     uncreated: u32,
+    /// For each number of copies, the chunks that would be healthy with it.
+    healthy_with: [u32; MEMBERS_MAX + 1],
 }
 
 /// The configurations of all chunks of a branch.
@@ -210,12 +213,15 @@ impl Chunks {
         Some(chunks)
     }
 
-    /// Changes the desired number of copies and recounts the unhealthy chunks.
+    /// Changes the desired number of copies and recounts the unhealthy chunks, without decoding them.
     pub(crate) fn set_copies(&mut self, copies: u8) {
-        self.copies = copies;
-        for page in 0..self.pages() {
-            self.put_page(page, self.pages[page as usize].encoded.clone());
+        proto::work::Unit::Item.count(self.pages.len());
+        for page in &mut self.pages {
+            let created = page.unhealthy + page.healthy_with[usize::from(self.copies)];
+            page.unhealthy = created - page.healthy_with[usize::from(copies)];
         }
+        self.unhealthy = self.pages.iter().map(|page| page.unhealthy).sum();
+        self.copies = copies;
     }
 
     /// Appends a stored page. Returns `None` if it is malformed or out of order.
@@ -231,8 +237,12 @@ impl Chunks {
 
     /// Replaces or appends a page. The caller accounts for any change in the number of chunks.
     pub(crate) fn put_page(&mut self, page: u32, encoded: ChunkPage) {
-        let mut new = Page { encoded, unhealthy: 0, uncreated: 0 };
+        let mut new = Page { encoded, unhealthy: 0, uncreated: 0, healthy_with: [0; MEMBERS_MAX + 1] };
         for run in new.encoded.runs() {
+            let members = run.first.members.len();
+            if u8::try_from(members).is_ok_and(|copies| is_healthy(&run.first, copies)) {
+                new.healthy_with[members] += run.chunks;
+            }
             if run.first.number == ConfigNumber(0) {
                 new.uncreated += run.chunks;
             } else if !is_healthy(&run.first, self.copies) {

@@ -24,7 +24,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    fn of(config: &Configuration, copies: u8) -> Layout {
+    pub(crate) fn of(config: &Configuration, copies: u8) -> Layout {
         let members = config.members.iter().map(|m| (m.location.drive, m.location.node, m.state)).collect();
         Layout { members, created: config.number > ConfigNumber(0), copies }
     }
@@ -54,6 +54,14 @@ impl LayoutRuns {
         let mut runs = LayoutRuns::default();
         configs.into_iter().for_each(|config| runs.push(config, copies));
         runs
+    }
+
+    /// Returns these layouts and numbers of chunks with another desired number of copies.
+    pub(crate) fn with_copies<'a>(
+        layouts: impl Iterator<Item = (&'a Layout, u32)>,
+        copies: u8,
+    ) -> LayoutRuns {
+        LayoutRuns(layouts.map(|(layout, chunks)| (Layout { copies, ..layout.clone() }, chunks)).collect())
     }
 
     pub(crate) fn push(&mut self, config: &Configuration, copies: u8) {

@@ -72,7 +72,9 @@ impl ListDraft {
         }
         let mut discarded =
             state.garbage.range((self.drive, branch, self.next)..=(self.drive, branch, u32::MAX));
-        discarded.next().map(|(key, _)| key.2)
+        let mut found =
+            state.found_pages.range((branch, self.drive, self.next)..=(branch, self.drive, u32::MAX));
+        discarded.next().map(|(key, _)| key.2).into_iter().chain(found.next().map(|(key, _)| key.2)).min()
     }
 
     /// Adds the stale members in a page, and returns the number of visited runs and replicas.
@@ -103,6 +105,12 @@ impl ListDraft {
             visited += discarded.replicas.len();
             Unit::Chunk.count(discarded.replicas.len());
             self.list.incomplete.extend(discarded.iter());
+        }
+        // A leftover can move to the queue between two steps, so both are read in the same one.
+        if let Some(found) = state.found_pages.get(&(branch, self.drive, page)) {
+            visited += found.replicas.len();
+            let leftovers = state.leftovers(branch, self.drive, page);
+            self.list.incomplete.extend(leftovers.iter().map(|replica| (replica.chunk, replica.incarnation)));
         }
         visited
     }
@@ -215,8 +223,6 @@ impl MetaState {
         let has_stale = self.index.layouts.examples(branch).any(|config| stale_on(&config, drive).is_some());
         let pages = if has_stale { self.chunks[&branch].encoded() } else { Vec::new() };
         *budget = budget.saturating_sub(list.retained.ranges().len() + pages.len());
-        let found = self.found.get(&(branch, drive)).into_iter().flat_map(|f| &f.replicas);
-        let list = RetentionList { incomplete: found.map(|r| (r.chunk, r.incarnation)).collect(), ..list };
         Some(ListDraft { list, drive, mount: self.last_mount(drive), pages, next: 0 })
     }
 

@@ -164,7 +164,7 @@ impl MetaState {
         let Some((id, _)) = self.volume_named(volume) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
-        if self.is_frozen(self.volumes[&id].branch) {
+        if self.is_frozen(self.volumes[&id].branch) || self.may_be_reclaimed(volume) {
             return MetaResponse::Refused(MetaRefusal::Frozen);
         }
         let readable = |s: &Snapshot| s.state() == SnapshotState::Sealed && !s.is_hidden();

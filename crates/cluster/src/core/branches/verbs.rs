@@ -374,9 +374,10 @@ impl MetaState {
         row.class = class;
         row.min_in_force = row.min_in_force.min(class.min_in_sync);
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
+        let layouts = LayoutRuns::with_copies(self.index.layouts.of(branch), class.copies());
         self.index.layouts.remove_branch(branch);
         chunks.set_copies(class.copies());
-        self.index.layouts.add(branch, chunks.layouts());
+        self.index.layouts.add(branch, layouts);
         self.settings_changed(branch);
     }
 

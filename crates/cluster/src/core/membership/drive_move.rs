@@ -163,7 +163,10 @@ impl Apply for DriveMove {
                 state.restart_session(branch);
             }
         }
-        state.work_on_backlog(at);
+        // During a recovery, the first step follows this command, once the outdated drafts have been dropped.
+        if state.recovery_basis().is_none() {
+            state.work_on_backlog(at);
+        }
         state.record_change(Change::Nodes);
         state.log_event(
             at,

@@ -199,7 +199,6 @@ impl MetaState {
         }
         self.record_change(Change::Nodes);
         self.log_event(at, EventKind::DriveRemoved { drive: id });
-        self.retry_unfreeze(at);
     }
 }
 

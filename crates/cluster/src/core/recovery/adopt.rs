@@ -93,9 +93,12 @@ impl MetaState {
     /// Returns the view whose branch must be adopted before this one. That is its current parent, unless the
     /// branch that it replaced in a rollback still has snapshots.
     fn adopted_after(&self, found: &Reconstructed) -> Option<(BranchId, Generation)> {
-        let replaced = found
-            .parent
-            .is_some_and(|(p, _)| self.was_replaced_by_rollback(p) && self.reconstruct(p).is_ok());
+        // While the parent's reconstruction is pending, the adoption must wait for its result.
+        let replaced = found.parent.is_some_and(|(p, _)| {
+            !self.is_installed(p)
+                && self.was_replaced_by_rollback(p)
+                && matches!(self.reconstruct(p), Ok(_) | Err(Blocker::Pending))
+        });
         found.relink.filter(|_| !replaced).map_or(found.parent, |relink| relink.point())
     }
 
@@ -161,32 +164,31 @@ impl MetaState {
         ancestors.take_while(|p| !self.branches.contains_key(p)).find(|p| self.found_of(*p).next().is_none())
     }
 
-    /// Adopts a found branch and its forks as soon as they are complete, if the metadata is being rebuilt
-    /// from the drives alone.
+    /// Adopts a found branch if it is complete and the metadata is being rebuilt from the drives alone.
     pub(super) fn auto_adopt(&mut self, at: u64, branch: BranchId) {
-        if !self.recovery().is_some_and(|r| r.from_drives) {
+        if !self.recovery().is_some_and(|r| r.from_drives) || self.unreported_ancestor(branch).is_some() {
             return;
         }
-        let mut next = vec![branch];
-        while let Some(b) = next.pop() {
-            if self.unreported_ancestor(b).is_some() {
-                continue;
-            }
-            let Ok(adoption) = self.adoption(b) else { continue };
-            let label = adoption.new[0].1.label.clone();
-            if self.adopt(at, adoption, &label).is_ok() {
-                next.extend(self.found_forks(b, None));
-            }
-        }
+        let Ok(adoption) = self.adoption(branch) else { return };
+        let label = adoption.new[0].1.label.clone();
+        // A branch whose recorded name is invalid stays listed, and an administrator can adopt it under another one.
+        let _ = self.adopt(at, adoption, &label);
     }
 
-    /// Queues all found replicas of the branch for deletion.
+    /// Queues all found replicas of the branch for deletion, except the members of its configurations.
     pub(crate) fn discard_found(&mut self, branch: BranchId) {
-        let rows: Vec<_> = self.found_of(branch).map(|(d, f)| (d, f.clone())).collect();
-        for (drive, f) in rows {
+        self.take_draft(branch);
+        for drive in Vec::from_iter(self.found_of(branch).map(|(drive, _)| drive)) {
             let Some(node) = self.drives.get(&drive).map(|d| d.node) else { continue };
-            for r in f.replicas {
-                self.discard(branch, r.chunk, ReplicaLocation { node, drive, incarnation: r.incarnation });
+            for (page, _) in Vec::from_iter(self.found_pages_of(branch, drive)) {
+                for r in self.leftovers(branch, drive, page) {
+                    self.discard(
+                        branch,
+                        r.chunk,
+                        ReplicaLocation { node, drive, incarnation: r.incarnation },
+                    );
+                }
+                self.found_pages.remove(&(branch, drive, page));
             }
             self.found.remove(&(branch, drive));
             self.record_change(Change::Garbage(drive));
@@ -223,7 +225,9 @@ impl Apply for Adopt {
                     .to_owned();
             return Err(AdminRefusal::Frozen { name: label.name, reason });
         }
-        state.adopt(at, adoption, &label)
+        let adopted = state.adopt(at, adoption, &label)?;
+        state.work_on_backlog(at);
+        Ok(adopted)
     }
 }
 

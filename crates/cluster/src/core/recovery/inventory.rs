@@ -1,26 +1,29 @@
 //! Receives drive inventories, and unfreezes each branch once it can be reconstructed.
 //!
 //! An inventory arrives in parts, and counts only when all parts from one mount have been applied. This
-//! module also handles the commands that declare a drive lost and that re-add a node.
+//! module also handles the commands that declare a drive lost and that re-add a node. `examine.rs` reacts to
+//! each drive that has reported or is lost.
 
-use super::reconstruct::{Reconstructed, lineage};
+use super::reconstruct::{Draft, Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
-use crate::core::branches::chunks::{Chunks, Cursor};
+use crate::core::branches::layouts::LayoutRuns;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::membership::drives::confirm_mounts;
 use crate::core::tables::changelog::Change;
+use crate::core::tables::page_of;
 use crate::state::MetaState;
 use crate::stored::{
-    Down, DriveLost, Inventory, InventoryParts, Node, NodeAdded, NodeRejoin, Phase, Snapshot, SnapshotState,
+    Down, DriveLost, FoundPage, Inventory, InventoryParts, Node, NodeAdded, NodeRejoin, PageCursor, Phase,
+    Snapshot, SnapshotState,
 };
-use proto::control::{MetaRefusal, MetaResponse};
+use proto::control::{MetaRefusal, MetaResponse, StoredReplica};
 use proto::inventory::BranchInventory;
 use proto::limits::{COPIES_MAX, LINEAGE_BITS};
+use proto::work::Unit;
 use proto::{
-    BranchId, ConfigNumber, Configuration, DriveId, Epoch, Generation, MemberState, NodeId, Relink,
-    SnapshotId, SortedSet,
+    BranchId, Configuration, DriveId, Epoch, Generation, MemberState, NodeId, Relink, SnapshotId, SortedSet,
 };
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -35,7 +38,7 @@ impl Apply for Inventory {
         HoldRule::Free
     }
 
-    fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
+    fn apply(&self, state: &mut MetaState, _: u64) -> MetaResponse {
         let Inventory { node, drive, from, ref mounts, part, parts, ref branches } = *self;
         if from < state.first_epoch() {
             // The drive was fenced with an older lineage, so it may since have accepted sessions from
@@ -87,7 +90,6 @@ impl Apply for Inventory {
                 confirm_mounts(row, mounts);
             }
             state.record_change(Change::Nodes);
-            state.on_inventory_complete(at, drive);
         }
         MetaResponse::Ok
     }
@@ -97,24 +99,26 @@ impl MetaState {
     /// Stores the reported replicas of one branch. Returns false if all of them are already queued for
     /// deletion.
     fn note_found(&mut self, drive: DriveId, reported: &BranchInventory) -> bool {
-        let key = (reported.branch, drive);
+        let branch = reported.branch;
         // Replicas that are queued for deletion do not count as found.
-        while self.sweep(reported.branch) {}
-        let pages = self.garbage.range((drive, reported.branch, 0)..=(drive, reported.branch, u32::MAX));
-        let discarded: BTreeSet<_> = pages.flat_map(|(_, page)| page.iter()).collect();
-        let mut reported = reported.clone();
-        reported.replicas.retain(|r| !discarded.contains(&(r.chunk, r.incarnation)));
-        if reported.replicas.is_empty() && !discarded.is_empty() {
+        while self.sweep(branch) {}
+        Unit::Chunk.count(reported.replicas.len());
+        let mut record = reported.clone();
+        let mut replicas = std::mem::take(&mut record.replicas);
+        replicas.retain(|r| {
+            !self.is_discarded(drive, &StoredReplica { branch, chunk: r.chunk, incarnation: r.incarnation })
+        });
+        let has_garbage = self.garbage.range((drive, branch, 0)..=(drive, branch, u32::MAX)).next().is_some();
+        if replicas.is_empty() && has_garbage {
             return false;
         }
-        match self.found.get_mut(&key) {
-            None => drop(self.found.insert(key, reported)),
-            // A further part of the same branch.
-            Some(row) => {
-                row.replicas.extend(reported.replicas);
-                row.replicas.sort_by_key(|r| r.chunk);
-                row.replicas.dedup_by_key(|r| r.chunk);
-            }
+        self.found.entry((branch, drive)).or_insert(record);
+        for adjacent in replicas.chunk_by(|a, b| page_of(a.chunk) == page_of(b.chunk)) {
+            // Another part of the inventory may have begun the page.
+            let page = self.found_pages.entry((branch, drive, page_of(adjacent[0].chunk))).or_default();
+            page.replicas.extend_from_slice(adjacent);
+            page.replicas.sort_by_key(|r| r.chunk);
+            page.replicas.dedup_by_key(|r| r.chunk);
         }
         true
     }
@@ -147,34 +151,6 @@ impl MetaState {
         self.header.lineage != before
     }
 
-    /// Re-examines every branch that may have been waiting for this drive.
-    fn on_inventory_complete(&mut self, at: u64, drive: DriveId) {
-        let found = self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b);
-        let used = self.index.uses.get(&drive).into_iter().flat_map(|u| u.keys().copied());
-        let mut branches: BTreeSet<BranchId> = found.chain(used).collect();
-        if self.unreported_drives().is_empty() {
-            // Some branches wait for all drives, not only for their own.
-            branches.extend(self.frozen.keys().chain(self.found.keys().map(|(b, _)| b)));
-        }
-        for branch in branches {
-            if self.is_frozen(branch) {
-                self.try_unfreeze(at, branch);
-            } else if self.branches.contains_key(&branch) {
-                self.drop_found_members(branch);
-            } else {
-                self.auto_adopt(at, branch);
-            }
-        }
-    }
-
-    /// Tries to unfreeze all branches after a drive was removed, in case it was the last one awaited.
-    pub(crate) fn retry_unfreeze(&mut self, at: u64) {
-        if self.unreported_drives().is_empty() {
-            let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();
-            frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
-        }
-    }
-
     pub(super) fn try_unfreeze(&mut self, at: u64, branch: BranchId) {
         if self.is_named(branch) && self.was_replaced_by_rollback(branch) {
             return;
@@ -191,19 +167,17 @@ impl MetaState {
 
     /// Replaces the state of an existing branch with its reconstruction, and unfreezes it.
     pub(super) fn install(&mut self, at: u64, branch: BranchId, found: Reconstructed) {
-        let old = self.chunks.remove(&branch).expect("every branch has chunks");
-        for (chunk, c) in old.iter() {
-            let new = found.chunks.get(chunk.0 as usize).cloned().unwrap_or_default();
-            self.note_staleness(None, (branch, chunk), &c, &new);
-        }
-        let mut chunks = Chunks::new(self.branches[&branch].class.copies());
-        for page in chunks.append(&found.chunks) {
-            self.changed_pages.insert((branch, page));
-        }
+        let Draft { mut chunks, layouts, .. } =
+            self.take_draft(branch).expect("the branch was reconstructed");
+        let copies = self.branches[&branch].class.copies();
+        chunks.set_copies(copies);
+        let uncreated = chunks.uncreated() > 0;
+        self.changed_pages.extend((0..chunks.pages()).map(|page| (branch, page)));
+        let layouts = LayoutRuns::with_copies(layouts.iter().map(|(layout, count)| (layout, *count)), copies);
         self.index.remove_chunks(branch);
-        self.index.add_chunks(branch, chunks.layouts());
+        self.index.add_chunks(branch, layouts);
         self.chunks.insert(branch, chunks);
-        self.keep_added_copies(branch, &found.chunks);
+        self.keep_added_copies(branch);
         self.recover_pool(at, branch);
         let epoch = self.epoch_above(found.epoch.max(self.branches[&branch].epoch));
         let row = self.branches.get_mut(&branch).expect("the caller created or looked up the branch");
@@ -212,7 +186,6 @@ impl MetaState {
             // epoch may resume.
             row.set_guests([Some((found.holder, found.epoch)), Some((NodeId(0), found.epoch))]);
         }
-        let uncreated = found.chunks.iter().any(|c| c.number == ConfigNumber(0));
         let phase = if uncreated { row.phase() } else { Phase::Ready };
         row.epoch = epoch;
         row.geometry = found.geometry;
@@ -225,7 +198,7 @@ impl MetaState {
         self.frozen.remove(&branch);
         self.install_snapshots(at, branch, &found);
         found.relink.into_iter().for_each(|relink| self.install_relink(branch, relink));
-        self.drop_found_members(branch);
+        self.unexamined.insert(branch, PageCursor::default());
         self.update_branch_health(at, branch);
         self.note_unclosed(branch);
         if found.list.index.0 > 0 || !self.retained(branch).is_empty() {
@@ -236,9 +209,9 @@ impl MetaState {
 
     /// Raises the number of copies to what the drives hold. It may have been raised after the backup, and the
     /// planner would otherwise erase the added replicas as surplus.
-    fn keep_added_copies(&mut self, branch: BranchId, chunks: &[Configuration]) {
-        let staying = |c: &Configuration| c.members.iter().filter(|m| m.state == MemberState::InSync).count();
-        let found = chunks.iter().map(staying).max().and_then(|n| u8::try_from(n).ok());
+    fn keep_added_copies(&mut self, branch: BranchId) {
+        let staying = |c: Configuration| c.members.iter().filter(|m| m.state == MemberState::InSync).count();
+        let found = self.index.layouts.examples(branch).map(staying).max().and_then(|n| u8::try_from(n).ok());
         let class = self.branches[&branch].class;
         if let Some(copies) = found.map(|n| n.min(COPIES_MAX)).filter(|n| *n > class.copies()) {
             self.set_class(branch, class.adjusted_to(copies));
@@ -258,6 +231,8 @@ impl MetaState {
         for layer in levels.into_iter().map(|level| level.branch) {
             let unused = !self.is_named(layer) && self.retained(layer).is_empty();
             if unused && self.found_of(layer).next().is_none() && self.frozen.remove(&layer).is_some() {
+                self.take_draft(layer);
+                self.unexamined.insert(layer, PageCursor::default());
                 self.erase_if_unreferenced(layer);
             }
         }
@@ -326,24 +301,6 @@ impl MetaState {
             self.snapshots.insert(key, snapshot);
         }
     }
-
-    /// Drops the found replicas that are now members of a configuration. The remainder are leftovers.
-    fn drop_found_members(&mut self, branch: BranchId) {
-        let drives: Vec<DriveId> = self.found_of(branch).map(|(d, _)| d).collect();
-        let chunks = &self.chunks[&branch];
-        for drive in drives {
-            let row = self.found.get_mut(&(branch, drive)).expect("listed above");
-            let mut cursor = Cursor::default();
-            row.replicas.retain(|r| {
-                let matches =
-                    |m: &proto::Member| m.location.drive == drive && m.location.incarnation == r.incarnation;
-                !cursor.get_in(chunks, r.chunk).is_some_and(|c| c.members.iter().any(matches))
-            });
-            if row.replicas.is_empty() {
-                self.found.remove(&(branch, drive));
-            }
-        }
-    }
 }
 
 impl Apply for DriveLost {
@@ -353,11 +310,14 @@ impl Apply for DriveLost {
         HoldRule::Free
     }
 
-    /// Declares a drive permanently lost, and retries the branches that waited for it.
+    /// Declares a drive permanently lost, so that no branch waits for it any longer.
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let drive = self.drive;
-        let named = |b: &BranchInventory| b.replicas.iter().any(|r| r.configuration.member(drive).is_some());
-        let known = state.drives.contains_key(&drive) || state.found.values().any(named);
+        let named = |page: &FoundPage| {
+            Unit::Chunk.count(page.replicas.len());
+            page.replicas.iter().any(|r| r.configuration.member(drive).is_some())
+        };
+        let known = state.drives.contains_key(&drive) || state.found_pages.values().any(named);
         let slices = BTreeSet::from_iter(state.slices_of(drive).chain([drive]));
         let Some(r) = state.recovery_mut().filter(|_| known) else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
@@ -369,10 +329,6 @@ impl Apply for DriveLost {
         }
         r.lost_drives.extend(slices);
         state.log_event(at, EventKind::DriveLost { drive });
-        let frozen: Vec<BranchId> = state.frozen.keys().copied().collect();
-        frozen.into_iter().for_each(|b| state.try_unfreeze(at, b));
-        let unknown: BTreeSet<BranchId> = state.found.keys().map(|(b, _)| *b).collect();
-        unknown.into_iter().for_each(|b| state.auto_adopt(at, b));
         Ok(AdminResponse::Done)
     }
 }

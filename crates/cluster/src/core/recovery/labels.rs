@@ -31,6 +31,17 @@ impl MetaState {
         self.found_of(branch).map(|(_, found)| &found.label).max_by_key(|label| label.as_of)
     }
 
+    /// Returns whether the drives record this name for a branch that recovery has yet to examine. The volume that has the
+    /// name now may be about to lose it.
+    pub(crate) fn may_be_reclaimed(&self, name: &str) -> bool {
+        let Some(holder) = self.index.volume_names.get(name) else { return false };
+        let waiting = self.unexamined.keys().filter(|branch| !self.is_installed(**branch));
+        let mut labels = waiting.filter_map(|branch| self.found_label(*branch));
+        labels.any(|label| {
+            label.name == name && !label.in_trash && self.is_newer_than_label(label.as_of, *holder)
+        })
+    }
+
     /// Returns whether a label from `as_of` is newer than the volume's current one.
     fn is_newer_than_label(&self, as_of: CommitIndex, volume: VolumeId) -> bool {
         self.recovery().and_then(|r| r.labels_as_of.get(&volume.0)).is_some_and(|known| *known < as_of)

@@ -9,12 +9,13 @@
 //! on drives are listed as *found* until an administrator adopts or discards them. When rebuilding from the
 //! drives alone, they are adopted automatically.
 //!
-//! Read `restore.rs`, `inventory.rs`, `reconstruct.rs`, `adopt.rs` and `labels.rs` in that order. See
+//! Read `restore.rs`, `inventory.rs`, `examine.rs`, `reconstruct.rs`, `adopt.rs` and `labels.rs` in that order. See
 //! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
 
 mod adopt;
 mod calls;
 pub mod damage;
+mod examine;
 mod inventory;
 mod labels;
 mod loss;
@@ -28,15 +29,19 @@ pub(crate) mod tests;
 pub(crate) mod verify;
 mod view;
 
+pub(crate) use reconstruct::Draft;
 pub use reconstruct::{Blocker, CONFIG_NUMBER_GAP};
 
+use crate::core::branches::chunks::Cursor;
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{
     Adopt, DamageSet, Discard, DriveLost, IdRange, Inventory, NodeRejoin, Recovery, StaleAccept, Verified,
 };
-use proto::inventory::BranchInventory;
+use proto::control::StoredReplica;
+use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::limits::LINEAGE_BITS;
+use proto::work::Unit;
 use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
 use schema::v1::Relative;
@@ -95,7 +100,32 @@ impl MetaState {
     pub fn is_frozen(&self, branch: BranchId) -> bool {
         self.frozen.contains_key(&branch)
     }
-    /// Returns, by drive, the reported replicas of a branch that are not in a current configuration.
+    /// Returns whether the branch exists and its configurations are current.
+    fn is_installed(&self, branch: BranchId) -> bool {
+        self.branches.contains_key(&branch) && !self.is_frozen(branch)
+    }
+    /// Returns the pages in which a drive has found replicas of the branch, each with their number.
+    fn found_pages_of(&self, branch: BranchId, drive: DriveId) -> impl Iterator<Item = (u32, usize)> {
+        let pages = self.found_pages.range((branch, drive, 0)..=(branch, drive, u32::MAX));
+        pages.map(|(key, page)| (key.2, page.replicas.len()))
+    }
+    /// Returns the found replicas of a drive in one page, ordered by chunk.
+    fn found_in(&self, branch: BranchId, drive: DriveId, page: u32) -> &[ReplicaInventory] {
+        let Some(found) = self.found_pages.get(&(branch, drive, page)) else { return &[] };
+        Unit::Chunk.count(found.replicas.len());
+        &found.replicas
+    }
+    /// Like `found_in`, but without the members of current configurations. Those remain among the found replicas until
+    /// the drive's inventory is complete and the page has been pruned.
+    pub(crate) fn leftovers(&self, branch: BranchId, drive: DriveId, page: u32) -> Vec<ReplicaInventory> {
+        let mut cursor = Cursor::default();
+        let is_leftover = |found: &&ReplicaInventory| {
+            let replica = StoredReplica { branch, chunk: found.chunk, incarnation: found.incarnation };
+            !self.is_member(&mut cursor, drive, &replica)
+        };
+        self.found_in(branch, drive, page).iter().filter(is_leftover).cloned().collect()
+    }
+    /// Returns the drives that have found replicas of the branch, each with its record of the branch.
     pub(crate) fn found_of(&self, branch: BranchId) -> impl Iterator<Item = (DriveId, &BranchInventory)> {
         let range = (branch, DriveId(0))..=(branch, DriveId(u64::MAX));
         self.found.range(range).map(|((_, d), f)| (*d, f))
@@ -103,7 +133,7 @@ impl MetaState {
     /// Returns the recovered branches that have leftover replicas on some drive. An administrator can discard
     /// those replicas.
     pub fn branches_with_leftovers(&self) -> BTreeSet<BranchId> {
-        let known = |b: &BranchId| self.branches.contains_key(b) && !self.is_frozen(*b);
+        let known = |b: &BranchId| self.is_installed(*b) && !self.unexamined.contains_key(b);
         self.found.keys().map(|(b, _)| *b).filter(known).collect()
     }
     /// Returns the first epoch of the current lineage. It exceeds every epoch that the lost metadata issued.
@@ -142,8 +172,9 @@ impl MetaState {
     /// Refuses to erase a frozen volume or its snapshots while inventories are outstanding, because they may
     /// reveal clones.
     pub(crate) fn check_inventory_complete(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
-        let waits =
-            |b: &BranchId| self.is_frozen(*b) && matches!(self.reconstruct(*b), Err(Blocker::Drives(_)));
+        let waits = |b: &BranchId| {
+            self.is_frozen(*b) && matches!(self.reconstruct(*b), Err(Blocker::Drives(_) | Blocker::Pending))
+        };
         self.branches_of(volume).find(waits).map_or(Ok(()), |b| self.check_not_frozen(b))
     }
     /// Returns whether any branch of the volume is frozen. Such a volume is not purged automatically: it may
@@ -224,6 +255,10 @@ impl MetaState {
         let branches: Vec<BranchId> =
             self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b).collect();
         for branch in branches {
+            for (page, replicas) in Vec::from_iter(self.found_pages_of(branch, drive)) {
+                Unit::Chunk.count(replicas);
+                self.found_pages.remove(&(branch, drive, page));
+            }
             self.found.remove(&(branch, drive));
         }
     }

@@ -8,10 +8,12 @@
 //! That excludes a drive that was rolled back, because it lags behind the others.
 
 use crate::core::branches::chunks::Chunks;
+use crate::core::branches::layouts::Layout;
 use crate::state::MetaState;
 use crate::stored::{Branch, Phase, Recovery};
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::LINEAGE_BITS;
+use proto::pages::PAGE_CHUNKS;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Geometry, Member,
     MemberState, NodeId, Relink, VolumeLabel,
@@ -35,14 +37,58 @@ pub enum Blocker {
     Missing,
     /// The volume was rolled back after the backup, so another branch has replaced this one.
     RolledBack,
+    /// Some of the branch's chunks have yet to be examined.
+    Pending,
 }
 
-/// The state of a branch as derived from the backup and the inventories.
+/// The result of reconstructing the first pages of a branch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Draft {
+    /// The new configurations, up to the first chunk that is blocked. Their desired number of copies is not set yet.
+    pub(super) chunks: Chunks,
+    /// The number of those chunks with each layout.
+    pub(super) layouts: BTreeMap<Layout, u32>,
+    /// The number of chunks with each member count. Leaving members are excluded, and those on lost drives are included.
+    member_counts: BTreeMap<usize, u32>,
+    /// The drives for which some chunk waits.
+    unreported: BTreeSet<DriveId>,
+    /// Whether the replicas of some chunk are missing.
+    has_missing: bool,
+    pub(super) is_finished: bool,
+}
+
+impl Default for Draft {
+    fn default() -> Draft {
+        Draft {
+            chunks: Chunks::new(0),
+            layouts: BTreeMap::new(),
+            member_counts: BTreeMap::new(),
+            unreported: BTreeSet::new(),
+            has_missing: false,
+            is_finished: false,
+        }
+    }
+}
+
+impl Draft {
+    fn is_blocked(&self) -> bool {
+        self.has_missing || !self.unreported.is_empty()
+    }
+
+    /// Returns the most common member count among the chunks.
+    fn copies(&self) -> usize {
+        self.member_counts
+            .iter()
+            .max_by_key(|(members, chunks)| (**chunks, **members))
+            .map_or(1, |(members, _)| *members)
+    }
+}
+
+/// The state of a branch as derived from the backup and the inventories. Its chunks are in its [`Draft`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Reconstructed {
     /// The newest label on any drive.
     pub label: VolumeLabel,
-    pub chunks: Vec<Configuration>,
     /// The inferred number of replicas per chunk.
     pub copies: usize,
     pub geometry: Geometry,
@@ -72,24 +118,41 @@ struct Sources<'a> {
     state: &'a MetaState,
     recovery: &'a Recovery,
     row: Option<&'a Branch>,
-    /// The configurations in the backup, by chunk. They are decoded once, because [`Chunks::get`] may decode a
-    /// whole page for each lookup.
-    chunks: Vec<Configuration>,
     reported: Vec<(DriveId, &'a BranchInventory)>,
+    /// The drives whose inventory is still awaited.
+    outstanding: BTreeSet<DriveId>,
+    /// The configurations that the backup has in the loaded page.
+    backup: Vec<(ChunkIndex, Configuration)>,
+    /// The replicas that each of the `reported` drives has in the loaded page.
+    replicas: Vec<&'a [ReplicaInventory]>,
 }
 
 impl Sources<'_> {
+    /// Loads the page to which all further lookups of chunks must refer.
+    fn load_page(&mut self, page: u32) {
+        let state = self.state;
+        let branch = self.branch;
+        self.backup = state.chunks.get(&branch).map(|chunks| chunks.page(page)).unwrap_or_default();
+        self.replicas = self.reported.iter().map(|(drive, _)| state.found_in(branch, *drive, page)).collect();
+    }
+
     fn replica(&self, drive: DriveId, chunk: ChunkIndex) -> Option<(&BranchInventory, &ReplicaInventory)> {
-        let (_, b) = self.reported.iter().find(|(d, _)| *d == drive)?;
-        let at = b.replicas.binary_search_by_key(&chunk, |r| r.chunk).ok()?;
-        Some((b, &b.replicas[at]))
+        let position = self.reported.iter().position(|(d, _)| *d == drive)?;
+        let replicas = self.replicas[position];
+        let at = replicas.binary_search_by_key(&chunk, |r| r.chunk).ok()?;
+        Some((self.reported[position].1, &replicas[at]))
+    }
+
+    /// Returns the newest retention list that a drive has applied.
+    fn newest_list(&self) -> Option<&StoredRetention> {
+        self.reported.iter().map(|(_, b)| &b.retention).max_by_key(|list| list.index)
     }
 
     /// Returns the newest known configuration of a chunk, ordered by lineage and then by number.
     fn newest(&self, chunk: ChunkIndex) -> Option<Configuration> {
         let known = self.recovery.known_as_of(self.branch).0;
         let known = u32::try_from(known >> (64 - LINEAGE_BITS)).expect("a few bits");
-        let backup = self.chunks.get(chunk.0 as usize).map(|c| (known, c.clone()));
+        let backup = self.backup.get((chunk.0 % PAGE_CHUNKS) as usize).map(|(_, c)| (known, c.clone()));
         let found = self.reported.iter().filter_map(|(d, _)| self.replica(*d, chunk));
         let found = found.map(|(b, r)| (lineage(b.epoch), r.configuration.clone()));
         backup.into_iter().chain(found).max_by_key(|(l, c)| (*l, c.number)).map(|(_, c)| c)
@@ -186,40 +249,37 @@ impl Sources<'_> {
         self.row.is_some_and(|r| r.phase() != Phase::Ready)
     }
 
-    /// Reconstructs the first `expected` chunks. Outstanding inventories take precedence over missing
-    /// replicas as the error.
-    fn reconstruct_chunks(&self, expected: u32) -> Result<Vec<Configuration>, Blocker> {
-        let mut all = Vec::new();
-        let mut unreported = BTreeSet::new();
-        let mut missing = false;
-        for chunk in (0..expected).map(ChunkIndex) {
-            match self.reconstruct_chunk(chunk) {
-                Ok(Some(c)) => all.push(c),
-                Err(Blocker::Drives(drives)) => unreported.extend(drives),
-                Err(_) => missing = true,
-                Ok(None) => {
-                    // Drives learn a size only after all its chunks exist, so this chunk must be on other
-                    // drives.
-                    let outstanding = self.state.unreported_drives();
-                    missing |= outstanding.is_empty();
-                    unreported.extend(outstanding);
-                }
+    /// Reconstructs a chunk that the branch must have, or notes in the draft why that is not possible.
+    fn decide_expected(&self, chunk: ChunkIndex, draft: &mut Draft) -> Option<Configuration> {
+        if let Some(newest) = self.newest(chunk) {
+            let staying = newest.members.iter().filter(|m| m.state != MemberState::Leaving).count();
+            *draft.member_counts.entry(staying).or_default() += 1;
+        }
+        match self.reconstruct_chunk(chunk) {
+            Ok(Some(config)) => return Some(config),
+            Err(Blocker::Drives(drives)) => draft.unreported.extend(drives),
+            Err(_) => draft.has_missing = true,
+            Ok(None) => {
+                // Drives learn a size only after all its chunks exist, so this chunk must be on other drives.
+                draft.has_missing |= self.outstanding.is_empty();
+                draft.unreported.extend(&self.outstanding);
             }
         }
-        match (unreported.is_empty(), missing) {
-            (false, _) => Err(Blocker::Drives(unreported)),
-            (true, true) => Err(Blocker::Missing),
-            (true, false) => Ok(all),
-        }
+        None
     }
 
-    /// Reconstructs the chunks from `end` onwards, as far as drives have them. They remain from before a
-    /// shrink, and snapshots extend into them.
-    fn reconstruct_beyond_end(&self, end: u32) -> Result<Vec<Configuration>, Blocker> {
-        let resolved = (end..).map(|chunk| self.reconstruct_chunk(ChunkIndex(chunk)));
-        let present =
-            resolved.take_while(|j| !matches!(j, Err(Blocker::Missing))).map_while(Result::transpose);
-        present.collect()
+    /// Reconstructs a chunk beyond the end of the volume, or finishes the draft if there is none. Such chunks remain from
+    /// before a shrink, and snapshots extend into them.
+    fn decide_beyond_end(&self, chunk: ChunkIndex, draft: &mut Draft) -> Option<Configuration> {
+        if !draft.is_blocked() && self.newest_list().is_some_and(|list| !list.retained.is_empty()) {
+            match self.reconstruct_chunk(chunk) {
+                Ok(Some(config)) => return Some(config),
+                Err(Blocker::Drives(drives)) => draft.unreported = drives,
+                Ok(None) | Err(_) => {}
+            }
+        }
+        draft.is_finished = true;
+        None
     }
 
     /// Returns the most recent geometry. Sessions store it on the drives when they open and when the volume
@@ -233,66 +293,97 @@ impl Sources<'_> {
         };
         Some(newest.filter(newer).map_or(row.geometry, |(_, g)| g))
     }
-
-    /// Returns the most common member count among the chunks. Leaving members are excluded, and members on
-    /// lost drives are included.
-    fn copies(&self, chunks: u32) -> usize {
-        let mut counts = BTreeMap::new();
-        for c in (0..chunks).filter_map(|chunk| self.newest(ChunkIndex(chunk))) {
-            let stays = c.members.iter().filter(|m| m.state != MemberState::Leaving).count();
-            *counts.entry(stays).or_insert(0_u32) += 1;
-        }
-        counts.into_iter().max_by_key(|(stays, n)| (*n, *stays)).map_or(1, |(stays, _)| stays)
-    }
 }
 
 impl MetaState {
-    fn sources(&self, branch: BranchId) -> Option<Sources<'_>> {
-        let recovery = self.recovery()?;
-        let reported = self.found_of(branch).filter(|(d, _)| recovery.reported.contains(d)).collect();
+    fn sources(&self, branch: BranchId) -> Result<Sources<'_>, Blocker> {
+        let outstanding = self.unreported_drives();
         let row = self.branches.get(&branch);
-        let chunks = self.chunks.get(&branch).into_iter().flat_map(Chunks::iter).map(|(_, c)| c).collect();
-        Some(Sources { branch, state: self, recovery, row, chunks, reported })
-    }
-
-    /// Reconstructs a branch, or returns the reason why that is not possible yet.
-    pub(super) fn reconstruct(&self, branch: BranchId) -> Result<Reconstructed, Blocker> {
-        let unreported = self.unreported_drives();
-        if self.branches.contains_key(&branch) && !unreported.is_empty() {
+        if row.is_some() && !outstanding.is_empty() {
             // A known branch may have grown onto drives that no known configuration names, so wait for all of
             // them.
-            return Err(Blocker::Drives(unreported));
+            return Err(Blocker::Drives(outstanding));
         }
-        let sources = self.sources(branch).ok_or(Blocker::Missing)?;
-        let mut geometry = sources.geometry().ok_or(Blocker::Missing)?;
+        let recovery = self.recovery().ok_or(Blocker::Missing)?;
+        let reported = self.found_of(branch).filter(|(d, _)| recovery.reported.contains(d)).collect();
+        Ok(Sources {
+            branch,
+            state: self,
+            recovery,
+            row,
+            reported,
+            outstanding,
+            backup: Vec::new(),
+            replicas: Vec::new(),
+        })
+    }
+
+    /// Adds its next page to an unfinished draft, and returns the number of visited chunks. Fails if the branch is
+    /// blocked whatever its chunks are.
+    pub(super) fn extend_draft(
+        &self,
+        branch: BranchId,
+        page: u32,
+        draft: &mut Draft,
+    ) -> Result<usize, Blocker> {
+        let mut sources = self.sources(branch)?;
+        let geometry = sources.geometry().ok_or(Blocker::Missing)?;
         let expected = geometry.chunks().max(self.chunks.get(&branch).map_or(0, Chunks::count));
-        let mut chunks = sources.reconstruct_chunks(expected)?;
-        geometry.size = geometry.size.min(chunks.len() as u64 * geometry.chunk_bytes());
+        sources.load_page(page);
+        let mut decided = Vec::new();
+        let mut visited = 0;
+        for chunk in (page * PAGE_CHUNKS..(page + 1) * PAGE_CHUNKS).map(ChunkIndex) {
+            let config = if chunk.0 < expected {
+                sources.decide_expected(chunk, draft)
+            } else {
+                sources.decide_beyond_end(chunk, draft)
+            };
+            if draft.is_finished {
+                break;
+            }
+            visited += 1;
+            // A blocked draft continues only to find all drives for which the branch waits.
+            if !draft.is_blocked()
+                && let Some(config) = config
+            {
+                *draft.layouts.entry(Layout::of(&config, 0)).or_default() += 1;
+                decided.push(config);
+            }
+        }
+        if !decided.is_empty() {
+            draft.chunks.append(&decided);
+        }
+        Ok(visited)
+    }
+
+    /// Reconstructs a branch from its finished draft, or returns the reason why that is not possible yet.
+    pub(super) fn reconstruct(&self, branch: BranchId) -> Result<Reconstructed, Blocker> {
+        let sources = self.sources(branch)?;
+        let geometry = sources.geometry().ok_or(Blocker::Missing)?;
+        let draft = self.drafts.get(&branch).filter(|draft| draft.is_finished).ok_or(Blocker::Pending)?;
+        // An outstanding inventory may explain why replicas are missing.
+        if !draft.unreported.is_empty() {
+            return Err(Blocker::Drives(draft.unreported.clone()));
+        }
+        if draft.has_missing {
+            return Err(Blocker::Missing);
+        }
         if sources.reported.is_empty() && sources.is_being_created() {
-            return Ok(self.backup_only(branch, chunks));
+            return Ok(self.backup_only(branch));
         }
         let newest = sources.reported.iter().map(|(_, b)| *b).max_by_key(|b| (b.epoch, b.holder));
         let newest = newest.ok_or(Blocker::Missing)?;
-        let list = sources
-            .reported
-            .iter()
-            .map(|(_, b)| &b.retention)
-            .max_by_key(|l| l.index)
-            .expect("at least one drive reported");
-        if !list.retained.is_empty() {
-            chunks.extend(sources.reconstruct_beyond_end(expected)?);
-        }
-        let shrunk = chunks.len() > geometry.chunks() as usize;
+        let list = sources.newest_list().expect("at least one drive reported");
+        let shrunk = draft.chunks.count() > geometry.chunks();
         let known = geometry.size.max(sources.row.map_or(0, |r| r.geometry.size));
-        let view_size = if shrunk { chunks.len() as u64 * geometry.chunk_bytes() } else { known };
+        let view_size = if shrunk { u64::from(draft.chunks.count()) * geometry.chunk_bytes() } else { known };
         let written =
             sources.reported.iter().map(|(_, b)| b.generation).max().expect("at least one drive reported");
         let generation = sources.row.map_or(written, |r| r.generation.max(written)).max(list.head);
         let (parent, relink) = self.reported_link(branch);
         Ok(Reconstructed {
             label: self.found_label(branch).cloned().unwrap_or_default(),
-            copies: sources.copies(expected),
-            chunks,
+            copies: draft.copies(),
             geometry,
             view_size,
             parent,
@@ -313,11 +404,10 @@ impl MetaState {
     }
 
     /// Returns the branch as it is in the backup. Used when it was being created and no drive has it yet.
-    fn backup_only(&self, branch: BranchId, chunks: Vec<Configuration>) -> Reconstructed {
+    fn backup_only(&self, branch: BranchId) -> Reconstructed {
         let row = &self.branches[&branch];
         Reconstructed {
             label: VolumeLabel { as_of: proto::CommitIndex(0), ..self.label(branch) },
-            chunks,
             copies: usize::from(row.class.copies()),
             geometry: row.geometry,
             view_size: row.geometry.size,

@@ -64,6 +64,9 @@ impl MetaState {
         };
         self.recovery.insert((), recovery);
         self.found.retain(|_, _| false);
+        while self.found_pages.pop_first().is_some() {}
+        self.unexamined.retain(|_, _| false);
+        self.forget_drafts();
         for branch in self.branches.keys() {
             self.frozen.insert(*branch, Frozen { since_ms: at_ms });
         }

@@ -31,6 +31,7 @@ impl MetaState {
                 "its drives no longer store it; it was deleted, or moved to drives that are offline"
                     .to_owned()
             }
+            Blocker::Pending => "metad is examining its replicas; try again in a few seconds".to_owned(),
             Blocker::RolledBack => {
                 "the volume was rolled back after the backup; `drive list --orphans` lists its current branch"
                     .to_owned()
@@ -41,7 +42,7 @@ impl MetaState {
     /// Returns the number of found replicas on each drive.
     pub fn found_by_drive(&self) -> BTreeMap<DriveId, u32> {
         let mut counts = BTreeMap::new();
-        for ((_, drive), f) in &self.found {
+        for ((_, drive, _), f) in &self.found_pages {
             *counts.entry(*drive).or_default() += u32::try_from(f.replicas.len()).unwrap_or(u32::MAX);
         }
         counts
@@ -69,15 +70,20 @@ impl MetaState {
                     )
                 }),
             };
+            let pages = self.found_of(branch).flat_map(|(drive, _)| self.found_pages_of(branch, drive));
             v1::FoundVolume {
                 branch: branch.0,
                 name: self.found_label(branch).unwrap_or(&newest.label).name.clone(),
                 size: newest.geometry.size,
                 parent: newest.parent.map_or(0, |(parent, _)| parent.0),
-                replicas: rows.iter().map(|f| f.replicas.len() as u64).sum(),
+                replicas: pages.map(|(_, replicas)| replicas as u64).sum(),
                 blocked_reason,
             }
         };
-        all.into_iter().filter(|b| !self.is_frozen(*b)).map(view).collect()
+        let with_leftovers = self.branches_with_leftovers();
+        all.into_iter()
+            .filter(|b| !self.branches.contains_key(b) || with_leftovers.contains(b))
+            .map(view)
+            .collect()
     }
 }

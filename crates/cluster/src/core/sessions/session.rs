@@ -153,7 +153,8 @@ impl MetaState {
         let Some(branch) = self.resolve(&request.volume) else {
             return refused(self.unresolved(&request.volume));
         };
-        if self.is_frozen(branch) {
+        let is_contested = matches!(&request.volume, VolumeRef::Name(name) if self.may_be_reclaimed(name));
+        if self.is_frozen(branch) || is_contested {
             return refused(MetaRefusal::Frozen);
         }
         if self.readdressing.contains_key(&branch) {

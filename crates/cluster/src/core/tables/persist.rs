@@ -78,6 +78,8 @@ impl MetaState {
         state.separate_unswept();
         pages.iter().try_for_each(|row| state.load_page(row))?;
         state.rebuild_index()?;
+        state.drafts =
+            state.derive_drafts().ok_or(LoadError::Inconsistent("a reconstruction lacks its inventories"))?;
         state.announce(Fact::Loaded);
         if !state.pools_are_consistent() {
             return Err(LoadError::Inconsistent("a placement refers to a missing pool, drive or volume"));
@@ -289,6 +291,7 @@ impl MetaState {
             assert_eq!(self.snapshots.is_erased(*id), is_unswept, "{id} {g}: only unswept rows are hidden");
         }
         self.check_staleness();
+        assert!(self.derive_drafts().as_ref() == Some(&self.drafts), "a draft has outlived its sources");
         assert!(self.pools_are_consistent(), "a placement refers to a missing pool, drive or volume");
         let mut fresh = self.clone();
         fresh.rebuild_index().expect("the rows are consistent");

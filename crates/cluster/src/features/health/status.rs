@@ -442,7 +442,7 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
         add(Health::Err, health_codes::VOLUME_FROZEN, text, action);
     }
     let unknown: BTreeSet<BranchId> = state
-        .found_replicas()
+        .found_branches()
         .keys()
         .map(|(b, _)| *b)
         .filter(|b| !state.branches().contains_key(b))

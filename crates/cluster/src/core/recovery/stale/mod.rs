@@ -3,6 +3,9 @@
 //!
 //! Invariant: a replica has a record only while it is stale, and only if it has been in-sync before. A replica that
 //! is still being filled for the first time has none, and is never accepted.
+//!
+//! The reconstruction of a branch may leave records of replicas that are not stale, until it prunes them. They are never
+//! read, because a replica that becomes stale gets a new record.
 
 mod accept;
 mod calls;
@@ -10,6 +13,7 @@ mod calls;
 use crate::core::tables::page_of;
 use crate::state::MetaState;
 use crate::stored::{ReplicaId, Staleness};
+use proto::pages::PAGE_CHUNKS;
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Member};
 
 impl MetaState {
@@ -43,17 +47,35 @@ impl MetaState {
         }
     }
 
+    /// Removes the records in one page that belong to no stale member.
+    pub(super) fn prune_staleness(&mut self, branch: BranchId, page: u32) {
+        let Some(records) = self.staleness.get_mut(&(branch, page)) else { return };
+        let configs = self.chunks[&branch].page(page);
+        records.replicas.retain(|replica, _| {
+            let (_, config) = &configs[(replica.chunk.0 % PAGE_CHUNKS) as usize];
+            config.members.iter().any(|m| m.location.incarnation == replica.incarnation && !m.in_sync())
+        });
+        if records.replicas.is_empty() {
+            self.staleness.remove(&(branch, page));
+        }
+    }
+
     fn staleness_of(&self, branch: BranchId, chunk: ChunkIndex, member: &Member) -> Option<Staleness> {
         let page = self.staleness.get(&(branch, page_of(chunk)))?;
         page.replicas.get(&ReplicaId { chunk, incarnation: member.location.incarnation }).copied()
     }
 
-    /// Asserts that every record belongs to a stale member.
+    /// Asserts that every record belongs to a stale member, or has yet to be pruned or swept.
     pub(crate) fn check_staleness(&self) {
         for ((branch, _), page) in &self.staleness {
-            let chunks = self.chunks.get(branch).or(self.unswept_chunks.get(branch));
+            if self.is_frozen(*branch)
+                || self.unexamined.contains_key(branch)
+                || self.unswept.contains_key(branch)
+            {
+                continue;
+            }
             for &ReplicaId { chunk, incarnation } in page.replicas.keys() {
-                let members = chunks.and_then(|chunks| chunks.get(chunk)).unwrap_or_default().members;
+                let members = self.configuration(*branch, chunk).unwrap_or_default().members;
                 let stale = members.iter().any(|m| m.location.incarnation == incarnation && !m.in_sync());
                 assert!(stale, "{branch} {chunk}: staleness record without a stale member");
             }

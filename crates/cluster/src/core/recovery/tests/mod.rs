@@ -1,4 +1,5 @@
 //! Tests of recovery.
 
 pub(crate) mod restore;
+mod restore_costs;
 mod stale;

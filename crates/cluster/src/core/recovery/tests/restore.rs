@@ -24,9 +24,9 @@ use schema::rows::Placement;
 use schema::snapshots::Keeper;
 use std::collections::BTreeSet;
 
-const FROZEN: MetaResponse = MetaResponse::Refused(MetaRefusal::Frozen);
+pub(super) const FROZEN: MetaResponse = MetaResponse::Refused(MetaRefusal::Frozen);
 /// The time of the restore: 2030-01-01 in Unix milliseconds.
-const RESTORE_MS: u64 = 1_893_456_000_000;
+pub(super) const RESTORE_MS: u64 = 1_893_456_000_000;
 
 /// Returns the inventory of `drive`, assuming that it is up to date with `truth`, the state of the lost
 /// metad.
@@ -68,14 +68,14 @@ pub fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
 }
 
 /// Replaces the state and its rows, as a restore does, and sets the clock to the time of the restore.
-fn install_state(world: &mut World, state: MetaState) {
+pub(super) fn install_state(world: &mut World, state: MetaState) {
     world.at_ms = RESTORE_MS;
     world.stopped_ms = RESTORE_MS - state.uptime_ms();
     world.install(state);
 }
 
 /// Restores `backup`, and returns the state as it was before.
-fn restore(world: &mut World, backup: &MetaState) -> MetaState {
+pub(super) fn restore(world: &mut World, backup: &MetaState) -> MetaState {
     let truth = world.state.clone();
     install_state(world, backup.clone().restored(RESTORE_MS));
     truth
@@ -118,7 +118,7 @@ fn attach(world: &mut World, branch: BranchId, node: u32, after: Option<Epoch>) 
 }
 
 /// Rejoins node `n`, which the restored state does not know, and adds its drive.
-fn rejoin(world: &mut World, n: u32) {
+pub(super) fn rejoin(world: &mut World, n: u32) {
     let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
     let identity = PublicKeyId(n.into());
     let process = ProcessNumber(1);
@@ -966,24 +966,4 @@ fn recovery_follows_a_drive_that_has_moved_since_the_backup() {
     assert!(!world.state.is_frozen(branch));
     assert_eq!(world.states(branch, 0), [InSync; 3]);
     assert_eq!(world.config(branch, 0).members[2].location.node, NodeId(4));
-}
-
-#[test]
-fn reconstruction_costs_a_few_visits_per_chunk_even_if_neighbours_differ() {
-    const CHUNKS: u16 = 256;
-    let mut world = World::with_nodes(4);
-    let mut create = world.create_op("v", u64::from(CHUNKS) * 16 * MIB, &[1, 2, 3]);
-    let plan = &mut create.plan;
-    // As after a rebuild, each chunk is a run of its own.
-    plan.groups.push([1, 2, 4].map(drive_of).to_vec());
-    plan.chunks = (0..CHUNKS).map(|chunk| chunk % 2).collect();
-    world.admin(create).expect("the volume is created");
-    let branch = world.lookup("v").1;
-    let truth = restore_current(&mut world);
-    report_from(&mut world, &truth, &[1, 2, 3, 4]);
-
-    // `blocker` repeats the reconstruction, without the checks that follow each command in a test.
-    let (_, work) = proto::work::Work::measure(|| world.state.blocker(branch));
-    let chunks = u64::from(CHUNKS);
-    assert!((chunks..=4 * chunks).contains(&work.of(proto::work::Unit::Chunk)), "{work:?}");
 }

@@ -1,0 +1,141 @@
+//! Takes frozen and found branches through their reconstruction, a page of chunks at a time.
+//!
+//! 1. The chunks are decided in a [`Draft`], while the branch keeps the configurations of the backup.
+//! 2. One command installs the finished draft, and unfreezes or adopts the branch.
+//! 3. The found replicas that are now members are *pruned*. The others are leftovers.
+//!
+//! Branches are examined in the order of their IDs, so a parent comes before its forks.
+//!
+//! Invariant: a draft equals what a single step would compute from the current rows. The configurations of a frozen
+//! branch and the inventories of reported drives change only together with the [`Basis`], and any command that changes
+//! the basis drops all drafts. Only the progress of a draft is therefore stored, and loading derives its contents.
+
+use super::reconstruct::Draft;
+use crate::state::MetaState;
+use crate::stored::{FoundPage, PageCursor};
+use proto::pages::PAGE_CHUNKS;
+use proto::work::Unit;
+use proto::{BranchId, DriveId, NodeId, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The facts about drives on which all reconstructions rest.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct Basis {
+    reported: SortedSet<DriveId>,
+    lost: SortedSet<DriveId>,
+    /// Each drive, its node, and whether it was rolled back.
+    drives: Vec<(DriveId, NodeId, bool)>,
+}
+
+impl MetaState {
+    /// Returns the current basis, or `None` if no branch is frozen or found.
+    pub(crate) fn recovery_basis(&self) -> Option<Basis> {
+        if self.frozen.is_empty() && self.found.is_empty() {
+            return None;
+        }
+        let recovery = self.recovery()?;
+        Some(Basis {
+            reported: recovery.reported.clone(),
+            lost: recovery.lost_drives.clone(),
+            drives: self.drives.iter().map(|(id, row)| (*id, row.node, row.rolled_back)).collect(),
+        })
+    }
+
+    /// Begins to examine all frozen and found branches again, after the basis has changed.
+    pub(crate) fn restart_examination(&mut self, at: u64) {
+        self.forget_drafts();
+        let found = self.found.keys().map(|(branch, _)| branch);
+        let branches = BTreeSet::from_iter(self.frozen.keys().chain(found).copied());
+        if branches.is_empty() {
+            return;
+        }
+        Unit::Item.count(branches.len());
+        for branch in branches {
+            self.unexamined.insert(branch, PageCursor::default());
+        }
+        self.work_on_backlog(at);
+    }
+
+    pub(super) fn forget_drafts(&mut self) {
+        self.drafted.retain(|_, _| false);
+        self.drafts.clear();
+    }
+
+    pub(super) fn take_draft(&mut self, branch: BranchId) -> Option<Draft> {
+        self.drafted.remove(&branch);
+        self.drafts.remove(&branch)
+    }
+
+    /// Computes the drafts from the rows. Returns `None` if the rows contradict each other.
+    pub(crate) fn derive_drafts(&self) -> Option<BTreeMap<BranchId, Draft>> {
+        let mut drafts = BTreeMap::new();
+        for (branch, cursor) in &self.drafted {
+            let mut draft = Draft::default();
+            for page in 0..cursor.page {
+                self.extend_draft(*branch, page, &mut draft).ok()?;
+            }
+            drafts.insert(*branch, draft);
+        }
+        Some(drafts)
+    }
+
+    /// Visits the next page of the first unexamined branch, if there is one. Returns the cost in chunks.
+    pub(crate) fn examine_next(&mut self, at: u64) -> Option<usize> {
+        let (branch, cursor) = self.unexamined.pop_first()?;
+        if self.is_installed(branch) {
+            return Some(self.prune_page(branch, cursor.page));
+        }
+        Some(self.draft_page(at, branch))
+    }
+
+    fn draft_page(&mut self, at: u64, branch: BranchId) -> usize {
+        let page = self.drafted.get(&branch).map_or(0, |cursor| cursor.page);
+        let mut draft = self.take_draft(branch).unwrap_or_default();
+        // After a failure, the branch waits for the next change of the basis.
+        let Ok(visited) = self.extend_draft(branch, page, &mut draft) else { return 0 };
+        let backup = self.chunks.get(&branch).map(|chunks| chunks.page(page)).unwrap_or_default();
+        for ((chunk, mut old), (_, new)) in backup.into_iter().zip(draft.chunks.page(page)) {
+            // The draft may yet be dropped, so the members that are stale in the backup must keep their records.
+            old.members.retain(|member| member.in_sync());
+            self.note_staleness(None, (branch, chunk), &old, &new);
+        }
+        let is_finished = draft.is_finished;
+        self.drafts.insert(branch, draft);
+        self.drafted.insert(branch, PageCursor { page: page + 1 });
+        if !is_finished {
+            self.unexamined.insert(branch, PageCursor::default());
+            return visited;
+        }
+
+        let views_before = self.retained(branch).count();
+        if self.is_frozen(branch) {
+            self.try_unfreeze(at, branch);
+        } else {
+            self.auto_adopt(at, branch);
+        }
+        // Installing writes a row for each page, and compares the snapshots of the backup with those of the drives.
+        let views = views_before + self.retained(branch).count();
+        visited + page as usize + usize::try_from(views).expect("the snapshots are in memory")
+    }
+
+    fn prune_page(&mut self, branch: BranchId, page: u32) -> usize {
+        self.prune_staleness(branch, page);
+        for drive in Vec::from_iter(self.found_of(branch).map(|(drive, _)| drive)) {
+            let replicas = self.leftovers(branch, drive, page);
+            if replicas.is_empty() {
+                self.found_pages.remove(&(branch, drive, page));
+            } else {
+                self.found_pages.insert((branch, drive, page), FoundPage { replicas });
+            }
+            if self.found_pages_of(branch, drive).next().is_none() {
+                self.found.remove(&(branch, drive));
+            }
+        }
+        let remaining = self.chunks[&branch].count().saturating_sub(page * PAGE_CHUNKS);
+        if remaining > PAGE_CHUNKS {
+            self.unexamined.insert(branch, PageCursor { page: page + 1 });
+        }
+        // The page was decoded for each drive, which costs about twice as much as drafting it.
+        2 * remaining.min(PAGE_CHUNKS) as usize
+    }
+}

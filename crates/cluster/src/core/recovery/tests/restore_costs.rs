@@ -1,0 +1,122 @@
+//! The reconstruction of volumes that take several commands.
+
+use super::restore::{FROZEN, RESTORE_MS, install_state, inventory_of, rejoin, restore};
+use crate::core::recovery::Blocker;
+use crate::stored::{Attach, Discard, DriveLost, Inventory, VolumeRename};
+use crate::testing::{MIB, World, attach_op, delete_op, drive_of, states};
+use crate::{AdminRefusal, MetaState};
+use proto::MemberState::{self, InSync, Stale};
+use proto::control::{SessionKind, VolumeRef};
+use proto::inventory::{BranchInventory, REPLICAS_MAX, split_into_parts};
+use proto::{BranchId, ClusterId, MountId, NodeId};
+
+fn report(world: &mut World, n: u32, inventory: Vec<BranchInventory>) {
+    let all = split_into_parts(inventory, REPLICAS_MAX);
+    let parts = u32::try_from(all.len()).unwrap();
+    let from = world.state.first_epoch();
+    for (part, branches) in (0..).zip(all) {
+        let mounts = vec![MountId(77)];
+        world.node(Inventory { node: NodeId(n), drive: drive_of(n), from, mounts, part, parts, branches });
+    }
+}
+
+fn report_all(world: &mut World, truth: &MetaState) {
+    for n in 1..=5 {
+        report(world, n, inventory_of(truth, drive_of(n)));
+    }
+}
+
+/// Returns a volume whose reconstruction has begun. Its replicas on node 3 became stale after the backup.
+fn with_unfinished_draft(chunks: u16) -> (World, BranchId) {
+    let (mut world, _, branch) = World::with_fragmented_volume(chunks);
+    let backup = world.state.clone();
+    world.drop_all_members(branch, 3);
+    let truth = restore(&mut world, &backup);
+    world.longest_step = 0;
+    report_all(&mut world, &truth);
+    assert_eq!(world.state.blocker(branch), Some(Blocker::Pending));
+    (world, branch)
+}
+
+/// Finishes the recovery, and checks that the members of every chunk have these states.
+fn finish(world: &mut World, branch: BranchId, expected: &[MemberState]) {
+    while world.step_backlog() {}
+    assert!(!world.state.is_frozen(branch) && world.state.found_branches().is_empty());
+    assert!(world.state.chunks(branch).unwrap().iter().all(|(_, config)| states(&config) == expected));
+    world.compare();
+}
+
+#[test]
+fn a_reconstruction_takes_bounded_steps_and_continues_after_a_restart() {
+    for chunks in [2100, 4096, 8192] {
+        let (mut world, branch) = with_unfinished_draft(chunks);
+        world.restart();
+        assert_eq!(world.attach(branch, 1, SessionKind::Guest), FROZEN);
+        let refused = world.admin(delete_op(world.lookup("v").0));
+        assert!(matches!(refused, Err(AdminRefusal::Frozen { .. })), "{refused:?}");
+        finish(&mut world, branch, &[InSync, InSync, Stale]);
+        assert!(world.longest_step < 30_000, "{chunks} chunks: {}", world.longest_step);
+        let records: usize = world.state.staleness.values().map(|page| page.replicas.len()).sum();
+        assert_eq!(records, usize::from(chunks));
+    }
+}
+
+#[test]
+fn no_chunk_is_decided_by_an_inventory_that_a_new_mount_has_withdrawn() {
+    let (mut world, branch) = with_unfinished_draft(2100);
+    world.mount(3, &[77, 78]);
+    while world.step_backlog() {}
+    assert_eq!(world.state.blocker(branch), Some(Blocker::Drives([drive_of(3)].into())));
+    world.admin(DriveLost { drive: drive_of(3) }).unwrap();
+    finish(&mut world, branch, &[InSync, InSync]);
+}
+
+#[test]
+fn members_that_are_not_pruned_yet_are_no_leftovers() {
+    let (mut world, branch) = with_unfinished_draft(2100);
+    while world.state.is_frozen(branch) {
+        assert!(world.step_backlog());
+    }
+    assert!(world.state.found_views().is_empty());
+    assert!(world.state.retention_list(branch, drive_of(1)).unwrap().incomplete.is_empty());
+    world.admin(Discard { branch }).expect("some replicas are still listed as found");
+    assert!(world.state.garbage_drives().is_empty());
+    finish(&mut world, branch, &[InSync, InSync, Stale]);
+}
+
+#[test]
+fn a_large_volume_is_adopted_from_the_drives_alone_in_bounded_steps() {
+    let (mut world, _, branch) = World::with_fragmented_volume(6144);
+    let truth = world.state.clone();
+    install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", RESTORE_MS));
+    (1..=5).for_each(|n| rejoin(&mut world, n));
+    world.longest_step = 0;
+    report_all(&mut world, &truth);
+    assert!(world.state.volume_named("v").is_none());
+    finish(&mut world, branch, &[InSync; 3]);
+    assert!(world.longest_step < 30_000, "{}", world.longest_step);
+}
+
+#[test]
+fn a_name_is_not_served_while_a_newer_claim_waits_for_its_turn() {
+    let (mut world, small, small_branch) = World::with_volume(3, MIB);
+    world.is_unchecked = true;
+    let (large, _) = world.volume("w", 2100 * 16 * MIB, &[1, 2, 3]);
+    let backup = world.state.clone();
+    for (volume, from, to) in [(small, "v", "old"), (large, "w", "v")] {
+        world.admin(VolumeRename { volume, from: from.into(), to: to.into() }).unwrap();
+    }
+    let truth = restore(&mut world, &backup);
+    for n in 1..=3 {
+        let mut inventory = inventory_of(&truth, drive_of(n));
+        // The drives have missed the first rename.
+        inventory[0].label = backup.label(small_branch);
+        report(&mut world, n, inventory);
+    }
+    assert!(!world.state.is_frozen(small_branch));
+    let by_name =
+        Attach { volume: VolumeRef::Name("v".into()), ..attach_op(small_branch, 1, SessionKind::Guest) };
+    assert_eq!(world.node(by_name), FROZEN);
+    while world.step_backlog() {}
+    assert_eq!(world.lookup("v").0, large);
+}
