@@ -2358,6 +2358,9 @@ pub struct InventoryParts {
     pub mount: ::proto::MountId,
     #[prost(message, required, tag = "2")]
     pub received: ::proto::SortedSet<u32>,
+    /// The newest inventory of that mount.
+    #[prost(uint32, required, tag = "3")]
+    pub scan: u32,
 }
 impl ::prost::Name for InventoryParts {
     const NAME: &'static str = "InventoryParts";
@@ -2522,6 +2525,9 @@ pub struct Inventory {
     pub parts: u32,
     #[prost(message, repeated, tag = "7")]
     pub branches: ::prost::alloc::vec::Vec<::proto::inventory::BranchInventory>,
+    /// The number of the inventory, which rises within a mount.
+    #[prost(uint32, required, tag = "8")]
+    pub scan: u32,
 }
 impl ::prost::Name for Inventory {
     const NAME: &'static str = "Inventory";

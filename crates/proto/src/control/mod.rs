@@ -560,6 +560,8 @@ pub enum MetaRequest {
         min_epoch: Epoch,
         /// The drive's recent mounts, newest last.
         mounts: Vec<MountId>,
+        /// The number of the inventory, which rises within a mount. Only parts with the same number fit together.
+        scan: u32,
         /// The number of this part.
         part: u32,
         /// The total number of parts.

@@ -141,6 +141,7 @@ fn restore(cluster: &mut Cluster, backup: MetaState, intentions: Intentions) {
             drive,
             min_epoch: cluster.state.first_epoch(),
             mounts: vec![MOUNT],
+            scan: 1,
             part: 0,
             parts: 1,
             branches: lost.branches().keys().filter_map(|branch| inventory(&lost, drive, *branch)).collect(),

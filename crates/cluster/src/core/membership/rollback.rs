@@ -49,8 +49,8 @@ pub(crate) struct RollbackCheck {
     expects_until: Time,
     checked: BTreeSet<DriveId>,
     first_checked_at: Option<Time>,
-    /// The inventory parts that have passed, for each mount of an unchecked drive.
-    parts: BTreeMap<(DriveId, Option<MountId>), BTreeSet<u32>>,
+    /// The inventory parts that have passed, for each mount and scan of an unchecked drive.
+    parts: BTreeMap<(DriveId, Option<MountId>, u32), BTreeSet<u32>>,
     retry_at: BTreeMap<DriveId, Time>,
     /// The drives for which an update was dropped.
     missed_updates: BTreeSet<DriveId>,
@@ -223,7 +223,7 @@ impl RollbackCheck {
     /// # Errors
     /// Returns the evidence if the drive is ahead of `state`, which must include everything that is committed.
     fn examine(&mut self, now: Time, state: &MetaState, request: &MetaRequest) -> Result<bool, String> {
-        let MetaRequest::Inventory { node, drive, mounts, part, parts, branches, .. } = request else {
+        let MetaRequest::Inventory { node, drive, mounts, scan, part, parts, branches, .. } = request else {
             return Ok(false);
         };
         let is_wanted = self.is_unchecked(state, *drive) && !state.is_on_other_node(*drive, *node);
@@ -240,12 +240,12 @@ impl RollbackCheck {
         }
         // The other parts are on their way, and another request would repeat all of them.
         self.retry_at.insert(*drive, now + RETRY_INTERVAL);
-        let passed = self.parts.entry((*drive, mounts.last().copied())).or_default();
+        let passed = self.parts.entry((*drive, mounts.last().copied(), *scan)).or_default();
         passed.insert(*part);
         if !(0..*parts).all(|part| passed.contains(&part)) {
             return Ok(false);
         }
-        self.parts.retain(|(other, _), _| other != drive);
+        self.parts.retain(|(other, ..), _| other != drive);
         self.checked.insert(*drive);
         self.first_checked_at.get_or_insert(now);
         Ok(self.missed_updates.remove(drive))

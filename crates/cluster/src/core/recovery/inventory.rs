@@ -1,6 +1,6 @@
 //! Receives drive inventories, and unfreezes each branch once it can be reconstructed.
 //!
-//! An inventory arrives in parts, and counts only when all parts from one mount have been applied. This
+//! An inventory arrives in parts, and counts only when all parts from one scan have been applied. This
 //! module also handles the commands that declare a drive lost and that re-add a node. `examine.rs` reacts to
 //! each drive that has reported or is lost.
 
@@ -39,7 +39,7 @@ impl Apply for Inventory {
     }
 
     fn apply(&self, state: &mut MetaState, _: u64) -> MetaResponse {
-        let Inventory { node, drive, from, ref mounts, part, parts, ref branches } = *self;
+        let Inventory { node, drive, from, ref mounts, scan, part, parts, ref branches } = *self;
         if from < state.first_epoch() {
             // The drive was fenced with an older lineage, so it may since have accepted sessions from
             // the lost metad group. The leader will request its inventory again.
@@ -57,12 +57,17 @@ impl Apply for Inventory {
         let Some(r) = state.recovery_mut().filter(|r| !r.reported.contains(&drive)) else {
             return MetaResponse::Ok;
         };
-        let nothing_yet = InventoryParts { mount: latest_mount, received: SortedSet::new() };
-        let InventoryParts { mount, received } = r.parts.entry(drive.0).or_insert(nothing_yet);
-        let restarted = *mount != latest_mount;
+        let nothing_yet = InventoryParts { mount: latest_mount, scan, received: SortedSet::new() };
+        let InventoryParts { mount, scan: newest_scan, received } =
+            r.parts.entry(drive.0).or_insert(nothing_yet);
+        if *mount == latest_mount && scan < *newest_scan {
+            return MetaResponse::Ok;
+        }
+        let restarted = *mount != latest_mount || scan > *newest_scan;
         if restarted {
-            // The drive was remounted, and its inventory starts over.
+            // A deletion between two scans shifts the later replicas, so a mixture of their parts could omit one.
             *mount = latest_mount;
+            *newest_scan = scan;
             *received = SortedSet::new();
         }
         if part >= parts || !received.insert(part) {

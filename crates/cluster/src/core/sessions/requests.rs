@@ -200,8 +200,8 @@ impl Core {
                 // back.
                 self.respond_to_node(token, MetaResponse::Refused(MetaRefusal::UnknownDrive));
             }
-            MetaRequest::Inventory { node, drive, min_epoch: from, mounts, part, parts, branches } => {
-                let op = Inventory { node, drive, from, mounts, part, parts, branches };
+            MetaRequest::Inventory { node, drive, min_epoch: from, mounts, scan, part, parts, branches } => {
+                let op = Inventory { node, drive, from, mounts, scan, part, parts, branches };
                 self.propose_for_node(token, None, op.into());
             }
             MetaRequest::Verification { node, request, status } => {

@@ -87,6 +87,8 @@ pub(crate) struct Drive {
     /// The first epoch of the restored metad to which the drive has reported its inventory, or zero.
     restored_epoch: Epoch,
     inventory: Option<Inventory>,
+    /// The number of inventories that have begun.
+    inventory_scans: u32,
     inventory_step_at: Time,
     /// The session for which `holder_fence` last returned a fence, which the store may not have seen yet.
     last_holder_fence: Option<(BranchId, Epoch)>,
@@ -115,6 +117,7 @@ impl Drive {
             report_retention_at: now,
             restored_epoch: Epoch::default(),
             inventory: None,
+            inventory_scans: 0,
             inventory_step_at: now,
             last_holder_fence: None,
             status: DriveState::Mounting,
@@ -492,6 +495,7 @@ impl Drive {
             return;
         }
         self.restored_epoch = min_epoch;
+        self.inventory_scans += 1;
         self.inventory = Some(Inventory::Collecting(InventoryScan::new(&self.store, REPLICAS_MAX)));
         self.inventory_step_at = now;
     }
@@ -519,6 +523,7 @@ impl Drive {
             drive: mount.drive,
             min_epoch: self.restored_epoch,
             mounts: mount.mounts.clone(),
+            scan: self.inventory_scans,
             part: *next,
             parts: u32::try_from(parts.len()).expect("there are fewer parts than replicas"),
             branches: std::mem::take(&mut parts[*next as usize]),

@@ -285,3 +285,36 @@ fn watermarks_of_older_sessions_are_ignored_after_the_inventory_report() {
         watermarks(&cluster, 2)
     );
 }
+
+#[test]
+fn a_long_inventory_is_sent_in_parts_and_its_repetition_has_a_higher_number() {
+    let chunks = u32::try_from(proto::inventory::REPLICAS_MAX).unwrap() + 1;
+    let mut cluster = Cluster::with_drive_size(3, 2 << 30);
+    cluster.run(Span::millis(300));
+    let branch = cluster.metad.create("v", u64::from(chunks) << 24, &[1, 2, 3]);
+    wait_created(&mut cluster, branch, 1);
+    for expected_scan in [1, 2] {
+        cluster.metad.log.clear();
+        request_inventory(&mut cluster, 3);
+        // A request during the scan must not start another one.
+        request_inventory(&mut cluster, 3);
+        cluster.wait_for(Span::secs(1), |cluster| {
+            cluster
+                .metad
+                .log
+                .iter()
+                .any(|(_, request, _)| matches!(request, MetaRequest::Inventory { part: 1, .. }))
+        });
+
+        let mut headers = Vec::new();
+        let mut listed = Vec::new();
+        for (_, request, _) in &cluster.metad.log {
+            if let MetaRequest::Inventory { scan, part, parts, branches, .. } = request {
+                headers.push((*scan, *part, *parts));
+                listed.extend(branches[0].replicas.iter().map(|replica| replica.chunk.0));
+            }
+        }
+        assert_eq!(headers, [(expected_scan, 0, 2), (expected_scan, 1, 2)]);
+        assert_eq!(listed, Vec::from_iter(0..chunks));
+    }
+}

@@ -24,13 +24,18 @@ fn from_node(request: MetaRequest) -> ServiceEvent {
 
 /// Returns the report of a drive that is up to date with `truth`.
 fn report(truth: &MetaState) -> ServiceEvent {
+    report_part(truth, 1, 0, 1)
+}
+
+fn report_part(truth: &MetaState, scan: u32, part: u32, parts: u32) -> ServiceEvent {
     from_node(MetaRequest::Inventory {
         node: NodeId(1),
         drive: drive_of(1),
         min_epoch: truth.first_epoch(),
         mounts: vec![MountId(1)],
-        part: 0,
-        parts: 1,
+        scan,
+        part,
+        parts,
         branches: inventory_of(truth, drive_of(1)),
     })
 }
@@ -113,7 +118,11 @@ fn a_drive_is_asked_at_once_and_gets_its_lists_when_it_has_passed() {
     let opened = ServiceEvent::WatchOpened { node: NodeId(1), process: ProcessNumber(1) };
     let effects = handle(&mut service, &world.state, opened);
     assert!(effects.iter().any(is_order) && !effects.iter().any(is_list));
-    assert!(handle(&mut service, &world.state, report(&world.state)).iter().any(is_list));
+    // Parts of different scans may omit the replica that has the evidence.
+    for (scan, part, has_passed) in [(1, 0, false), (2, 1, false), (2, 0, true)] {
+        let effects = handle(&mut service, &world.state, report_part(&world.state, scan, part, 2));
+        assert_eq!(effects.iter().any(is_list), has_passed);
+    }
 }
 
 #[test]

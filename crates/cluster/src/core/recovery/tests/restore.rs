@@ -100,7 +100,7 @@ fn report_with_mounts(
     let node = NodeId(n);
     let drive = drive_of(n);
     let from = world.state.first_epoch();
-    world.node(Inventory { node, drive, from, mounts, part: 0, parts: 1, branches })
+    world.node(Inventory { node, drive, from, mounts, scan: 1, part: 0, parts: 1, branches })
 }
 /// Reports the inventory that node `n`'s drive has according to `truth`.
 fn report(world: &mut World, truth: &MetaState, n: u32) {
@@ -252,8 +252,16 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
         let parts = u32::try_from(all.len()).unwrap();
         let part = u32::try_from(i).unwrap();
         let from = world.state.first_epoch();
-        let response =
-            world.node(Inventory { node, drive, from, mounts, part, parts, branches: all[i].clone() });
+        let response = world.node(Inventory {
+            node,
+            drive,
+            from,
+            mounts,
+            scan: 1,
+            part,
+            parts,
+            branches: all[i].clone(),
+        });
         assert_eq!(response, MetaResponse::Ok);
     };
     for i in [0, 1, 1, 2] {
@@ -265,6 +273,25 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
     }
     part(&mut world, 8, 1);
     assert!(!world.state.is_frozen(branch));
+}
+
+#[test]
+fn parts_of_different_scans_do_not_complete_an_inventory() {
+    let (mut world, _, branch) = World::with_volume(3, 64 * MIB);
+    let truth = restore_current(&mut world);
+    report_from(&mut world, &truth, &[1, 2]);
+    // The boundary between the parts shifts, so the first two messages both lack chunk 2. The third is delayed.
+    for (scan, part, chunks) in [(1, 0, 0..2), (2, 1, 3..4), (1, 0, 0..2), (2, 0, 0..3)] {
+        assert!(world.state.is_frozen(branch));
+        let drive = drive_of(3);
+        let mut branches = inventory_of(&truth, drive);
+        branches[0].replicas.retain(|replica| chunks.contains(&replica.chunk.0));
+        let from = world.state.first_epoch();
+        let mounts = vec![MountId(7)];
+        world.node(Inventory { node: NodeId(3), drive, from, mounts, scan, part, parts: 2, branches });
+    }
+    assert!(!world.state.is_frozen(branch));
+    assert_eq!(world.states(branch, 2), [InSync; 3]);
 }
 
 #[test]
@@ -959,6 +986,7 @@ fn recovery_follows_a_drive_that_has_moved_since_the_backup() {
         drive: drive_of(3),
         from: world.state.first_epoch(),
         mounts: vec![MountId(3)],
+        scan: 1,
         part: 0,
         parts: 1,
         branches: inventory_of(&truth, drive_of(3)),

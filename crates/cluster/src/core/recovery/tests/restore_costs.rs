@@ -16,7 +16,16 @@ fn report(world: &mut World, n: u32, inventory: Vec<BranchInventory>) {
     let from = world.state.first_epoch();
     for (part, branches) in (0..).zip(all) {
         let mounts = vec![MountId(77)];
-        world.node(Inventory { node: NodeId(n), drive: drive_of(n), from, mounts, part, parts, branches });
+        world.node(Inventory {
+            node: NodeId(n),
+            drive: drive_of(n),
+            from,
+            mounts,
+            scan: 1,
+            part,
+            parts,
+            branches,
+        });
     }
 }
 
