@@ -27,9 +27,7 @@ use peers::Peers;
 use proto::bugs::Bug;
 use proto::control::{ChangeCause, ChunkChange};
 use proto::work::Unit;
-use proto::{
-    ChunkIndex, ConfigNumber, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time,
-};
+use proto::{ChunkIndex, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 
@@ -78,6 +76,8 @@ pub(crate) struct Membership {
     look_up_after: Time,
     /// The first degraded chunk whose configuration a new session has yet to announce.
     announce_from: Option<ChunkIndex>,
+    /// How often the session has moved to another shard. Each shard numbers its own connections.
+    moves: u64,
 }
 
 impl Index<ChunkIndex> for Membership {
@@ -364,16 +364,13 @@ impl Membership {
         on: ConnectionNumber,
     ) -> Option<Configuration> {
         let chunk = &mut self.chunks[chunk.get()];
-        let current = (chunk.number, on);
+        let current = (chunk.number, on, self.moves);
         (std::mem::replace(&mut chunk[slot].announced, current) != current).then(|| chunk.configuration())
     }
 
     /// Treats every configuration as unsent, because the numbers of earlier connections may recur.
     pub fn forget_sent_configurations(&mut self) {
-        Unit::Chunk.count(self.chunks.len());
-        for replica in self.chunks.iter_mut().flat_map(|chunk| &mut chunk.slots) {
-            replica.announced = (ConfigNumber(0), ConnectionNumber(0));
-        }
+        self.moves += 1;
     }
 
     pub fn mark_deficient(&mut self, chunk: ChunkIndex, slot: Slot) {
@@ -461,6 +458,31 @@ impl Membership {
             assert!(seeded || required.is_superset(*in_sync), "{index}: an in-sync replica is not required");
             assert!(in_sync.is_superset(*intersection), "{index}: the intersection exceeds the in-sync set");
             assert!(fanout.is_superset(*required), "{index}: a required replica is not sent writes");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::work::Work;
+    use proto::{ConfigNumber, Incarnation, NodeId, ReplicaLocation};
+
+    #[test]
+    fn a_move_makes_configurations_unsent_without_visiting_them() {
+        let location = ReplicaLocation { node: NodeId(1), drive: DriveId(1), incarnation: Incarnation(1) };
+        let member = Member { location, state: MemberState::InSync };
+        let configuration =
+            Configuration { number: ConfigNumber(1), members: [member].into_iter().collect() };
+        let chunk = ChunkIndex(0);
+        let mut members = Membership::default();
+        members.adopt(&mut Peers::default(), Time::ZERO, chunk, &configuration);
+        let slot = members[chunk].in_sync.iter().next().unwrap();
+        for _ in 0..3 {
+            assert!(members.take_unsent(chunk, slot, ConnectionNumber(1)).is_some());
+            assert!(members.take_unsent(chunk, slot, ConnectionNumber(1)).is_none());
+            let ((), work) = Work::measure(|| members.forget_sent_configurations());
+            assert_eq!(work.total(), 0);
         }
     }
 }
