@@ -7,7 +7,6 @@
 use crate::context::{Context, Phase};
 use crate::io::flush::Flusher;
 use crate::io::window::WriteWindow;
-use crate::membership::failure_detector::chunks_in_doubt;
 use crate::rpc::{MetaPurpose, backoff};
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
@@ -82,7 +81,7 @@ impl Closer {
         let may_return =
             |drive| cx.peers.is_reachable(drive) || (idle < UNREACHABLE_TIMEOUT && !cx.peers.is_down(drive));
         let work_left = cx.members.can_heal(cx.attached.settings.copies, may_return)
-            || chunks_in_doubt(cx).next().is_some();
+            || cx.members.required_drives().any(|drive| cx.members.census().has_in_doubt(&cx.peers, drive));
         if !work_left && idle >= IDLE_TIMEOUT { self.close(cx) } else { None }
     }
 

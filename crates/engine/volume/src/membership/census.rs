@@ -9,6 +9,7 @@ use super::peers::Peers;
 use crate::index::{DriveIx, SlotSet, Table};
 use proto::MemberState;
 use proto::limits::MEMBERS_MAX;
+use proto::work::ItemMap;
 use std::collections::BTreeMap;
 
 /// Numbers of chunks, indexed by a number of copies.
@@ -28,6 +29,8 @@ impl ByCopies {
 #[derive(Clone, PartialEq, Debug, Default)]
 struct DriveCensus {
     stale: i32,
+    /// The replicas that are their chunk's only in-sync replica.
+    only_copies: i32,
     /// The replicas that a resync would turn into another copy, by their chunk's staying copies.
     candidates: ByCopies,
     /// All replicas, by the copies that their chunk certainly has on other drives.
@@ -38,11 +41,10 @@ struct DriveCensus {
     compared: BTreeMap<u64, i32>,
 }
 
-fn count_episode(counts: &mut BTreeMap<u64, i32>, episode: u64, change: i32) {
-    let replicas = counts.entry(episode).or_default();
-    *replicas += change;
-    if *replicas == 0 {
-        counts.remove(&episode);
+fn count_key<K: Ord>(counts: &mut BTreeMap<K, i32>, key: K, change: i32) {
+    let count = counts.remove(&key).unwrap_or(0) + change;
+    if count != 0 {
+        counts.insert(key, count);
     }
 }
 
@@ -52,6 +54,9 @@ pub(crate) struct Census {
     with_stale: i32,
     /// The chunks with a leaving replica, by their staying copies.
     with_leaving: ByCopies,
+    /// The chunks, by the drive and `resynced_episode` of each in-sync replica. Chunks on the same drives share an
+    /// entry. No key is empty, and no count is zero.
+    in_sync_sets: ItemMap<Vec<(DriveIx, u64)>, i32>,
 }
 
 impl Census {
@@ -71,6 +76,12 @@ impl Census {
         if chunk.has(MemberState::Leaving) {
             self.with_leaving.0[staying] += change;
         }
+        if !chunk.in_sync.is_empty() {
+            let mut set =
+                Vec::from_iter(chunk.replicas(chunk.in_sync).map(|r| (r.drive, r.resynced_episode)));
+            set.sort_unstable();
+            count_key(&mut self.in_sync_sets, set, change);
+        }
         for replica in chunk.resync_candidates() {
             self.drives[replica.drive].candidates.0[staying] += change;
         }
@@ -79,8 +90,11 @@ impl Census {
             let elsewhere = chunk.node_count(chunk.intersection - SlotSet::of(replica.slot));
             drive.elsewhere.0[elsewhere as usize] += change;
             if chunk.in_sync.contains(replica.slot) {
-                count_episode(&mut drive.in_sync, replica.resynced_episode, change);
-                count_episode(&mut drive.compared, replica.compared_episode, change);
+                count_key(&mut drive.in_sync, replica.resynced_episode, change);
+                count_key(&mut drive.compared, replica.compared_episode, change);
+                if chunk.in_sync.len() == 1 {
+                    drive.only_copies += change;
+                }
             } else if chunk.is_created() {
                 drive.stale += change;
             }
@@ -100,6 +114,18 @@ impl Census {
     pub fn has_in_doubt(&self, peers: &Peers, drive: DriveIx) -> bool {
         peers[drive].in_doubt
             && self.drives[drive].in_sync.keys().any(|&episode| episode != peers[drive].doubt_episode)
+    }
+
+    /// Whether all in-sync replicas of some chunk are in doubt.
+    pub fn has_chunk_wholly_in_doubt(&self, peers: &Peers) -> bool {
+        self.in_sync_sets.keys().any(|set| {
+            set.iter().all(|&(drive, episode)| peers[drive].in_doubt && episode != peers[drive].doubt_episode)
+        })
+    }
+
+    /// Whether the drive has the only in-sync replica of some chunk.
+    pub fn has_only_copy(&self, drive: DriveIx) -> bool {
+        self.drives[drive].only_copies > 0
     }
 
     /// The number of in-sync replicas on the drive that have been compared since it last reported its mark.
@@ -133,6 +159,7 @@ impl Census {
         chunks.iter().for_each(|chunk| expected.add(chunk));
         assert_eq!(self.with_stale, expected.with_stale);
         assert_eq!(self.with_leaving, expected.with_leaving);
+        assert_eq!(self.in_sync_sets, expected.in_sync_sets);
         for drive in self.drives.keys() {
             assert_eq!(self.drives[drive], expected.drives[drive]);
         }

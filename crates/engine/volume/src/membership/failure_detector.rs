@@ -564,14 +564,6 @@ impl FailureDetector {
     }
 }
 
-/// The chunks that have an in-sync replica in doubt. A chunk may appear more than once.
-pub(crate) fn chunks_in_doubt(cx: &Context) -> impl Iterator<Item = &Chunk> {
-    let drives =
-        cx.members.required_drives().filter(|&drive| cx.members.census().has_in_doubt(&cx.peers, drive));
-    let chunks = drives.flat_map(|drive| cx.members.chunks_on(drive)).map(|&index| &cx.members[index]);
-    chunks.filter(|chunk| chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_in_doubt(replica)))
-}
-
 /// Whether the chunk has an in-sync replica in doubt, and none that can be read.
 fn has_only_doubt(cx: &Context, chunk: &Chunk) -> bool {
     let sound = |r: &Replica| cx.peers.is_reachable(r.drive) && !r.deficient && !cx.peers.is_in_doubt(r);

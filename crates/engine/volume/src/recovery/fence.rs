@@ -11,7 +11,6 @@
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, Table};
 use crate::membership::chunk::Replica;
-use crate::membership::failure_detector::chunks_in_doubt;
 use crate::rpc::{MetaPurpose, Purpose, backoff};
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
@@ -291,12 +290,8 @@ impl Recovery {
             return self.confirm_reports(cx);
         }
 
-        // No scan is needed if the loss is already recorded, which never happens under guests that continue, or if
-        // every chunk has more copies than there are drives in doubt.
-        let doubted = u8::try_from(in_doubt.len()).unwrap_or(u8::MAX);
-        let may_have_lost = !self.loss_recorded
-            && in_doubt.iter().any(|&drive| !cx.members.census().has_copies_elsewhere(drive, doubted))
-            && chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
+        // A loss is never recorded under guests that continue.
+        let may_have_lost = !self.loss_recorded && cx.members.census().has_chunk_wholly_in_doubt(&cx.peers);
 
         // A running guest believes that its writes exist, and its next flush would confirm that. A new guest merely
         // sees a disk after a power loss.
@@ -330,12 +325,7 @@ impl Recovery {
         let mut outcome = DoubtOutcome::Ended;
         for drive in cx.peers.drives() {
             let is_old = self.drives[drive].confirm_at.is_some_and(|at| at <= cx.now);
-            let is_alone = |(chunk, _): (ChunkIndex, _)| cx.members[chunk].in_sync.len() == 1;
-            let has_only_copy = || {
-                !cx.members.census().has_copies_elsewhere(drive, 1)
-                    && cx.members.in_sync_on(drive).any(is_alone)
-            };
-            if cx.is_maintenance() || !is_old || !has_only_copy() {
+            if cx.is_maintenance() || !is_old || !cx.members.census().has_only_copy(drive) {
                 continue;
             }
 

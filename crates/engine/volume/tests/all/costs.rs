@@ -97,6 +97,21 @@ fn recovery_takes_bounded_steps_and_finds_a_missing_replica_in_the_last() {
     }
 }
 
+#[test]
+fn recovery_finds_a_possible_loss_in_the_last_chunk_without_a_scan() {
+    for chunks in SIZES {
+        let mut configurations = vec![configuration(1, &[1, 2, 3], 100); chunks as usize - 1];
+        configurations.push(configuration(1, &[2, 3, 4], 100));
+        let mut world = World::new(1, 4, Metad::new(configurations));
+        world.power_off(&[2, 3, 4]);
+        world.attach(NodeId(1), SessionKind::Guest);
+        world.hosts[0].session.mark_guests_continuing();
+        run_until(&mut world, |world| world.hosts[0].closed.is_some() || world.session().is_serving());
+        assert_eq!(world.hosts[0].closed, Some(CloseReason::PossibleDataLoss));
+        assert!(world.longest_step < STEP_MAX);
+    }
+}
+
 /// Reconnects node 3 with an uncompared drive.
 fn report_unclean_mount(world: &mut World) {
     world.connections += 1;
