@@ -23,10 +23,14 @@ use crate::io::window::{NewWrite, WriteWindow};
 use crate::rpc::{ExtentKey, Purpose};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
-use proto::message::{BlockState, Request, View};
-use proto::{BlockRange, ChunkIndex, Generation, Map, PageBuf, Payload, Time, Version, Watermarks};
+use proto::message::{BlockState, ReportedRun, Request, View};
+use proto::work::Unit;
+use proto::{BlockRange, ChunkIndex, Generation, PageBuf, Payload, Time, Version, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
+/// The most reported extents that one step examines.
+const PLANNED_PER_STEP: usize = 2048;
 /// The most extents that are read at once.
 const MAX_READING: usize = 32;
 /// A replica has failed once this many of its responses for one extent were malformed or damaged in transit.
@@ -81,10 +85,18 @@ struct Reading {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reconciler {
+    /// The reported runs that are not in `versions` yet.
+    unplanned: Vec<(DriveIx, Vec<ReportedRun>)>,
+    /// The position in `versions` of the search for disputed extents, or `None` if no drive is uncompared.
+    disputes_from: Option<Bound<(ExtentKey, Slot)>>,
+    /// The drives that were uncompared at the start. A handshake between two steps must not hide a dispute.
+    uncompared: Table<DriveIx, bool>,
+    /// All replicas have the writes up to this version.
+    identical_up_to: Version,
     queued: BTreeSet<ExtentKey>,
     reading: BTreeMap<ExtentKey, Reading>,
-    /// The newest version that each replica reported for an extent.
-    versions: Map<(ExtentKey, Slot), Version>,
+    /// The newest version that each replica reported for an extent. A hash map would grow in one long step.
+    versions: BTreeMap<(ExtentKey, Slot), Version>,
     /// The durable watermark that each drive reported. The drive has all writes up to it.
     durable: Table<DriveIx, Version>,
     /// No extent is started before this time, because a replica was unreachable or refused a read.
@@ -103,7 +115,7 @@ pub(crate) struct Reconciler {
 }
 
 impl Reconciler {
-    /// Plans the work from the reports of all required drives, and enters [`Phase::Reconciling`].
+    /// Takes the reports of all required drives, and enters [`Phase::Reconciling`].
     pub fn begin(cx: &mut Context, recovery: &mut Recovery, has_parents: bool) -> Reconciler {
         let drives: Vec<DriveIx> = cx.members.required_drives().collect();
         debug_assert!(
@@ -124,45 +136,90 @@ impl Reconciler {
         let sealed = Generation(cx.attached.views.first_unsealed().0 - 1);
         let oldest = cx.expected_generation();
         let sealing = cx.attached.views.sealing.is_some();
-        let mut plan = Reconciler { sealed, oldest, sealing, has_parents, ..Reconciler::default() };
+        let mut plan =
+            Reconciler { identical_up_to, sealed, oldest, sealing, has_parents, ..Reconciler::default() };
 
         // A clean detach leaves nothing to reconcile, unless a drive has lost writes since.
         let any_uncompared = drives.iter().any(|&drive| cx.peers[drive].uncompared);
         let to_examine = if cx.attached.clean && !any_uncompared { Vec::new() } else { drives };
         for drive in to_examine {
             plan.durable[drive] = recovery.report(drive).map_or(Version::ZERO, |r| r.watermarks.durable);
-            for run in recovery.take_runs(drive).into_iter().filter(|run| run.generation > sealed) {
-                // A drive also reports its stale and leftover replicas, which must not become sources.
-                let Some(chunk) = cx.members.get(run.chunk) else { continue };
-                let Some(slot) = chunk.slot_of(drive).filter(|&s| chunk.required.contains(s)) else {
-                    continue;
-                };
-
-                let mut generation = run.generation.max(oldest);
-                if Bug::ReconcileIntoNew.fires_if(|| generation != cx.generation) {
-                    generation = cx.generation;
-                }
-
-                // Versions below the watermark are kept too. They rank this replica if another one queues the
-                // extent.
-                for extent in run.first..run.first + run.count {
-                    let key = ExtentKey { generation, chunk: run.chunk, extent };
-                    let newest = plan.versions.entry((key, slot)).or_default();
-                    *newest = run.version.max(*newest);
-                    if run.version > identical_up_to && !cx.attached.clean {
-                        plan.queued.insert(key);
-                    }
-                }
-            }
+            plan.uncompared[drive] = cx.peers[drive].uncompared;
+            plan.unplanned.push((drive, recovery.take_runs(drive)));
         }
-
-        if any_uncompared {
-            let disputed = plan.versions.keys().map(|(key, _)| *key).filter(|&key| plan.is_disputed(cx, key));
-            plan.queued.extend(disputed.collect::<Vec<_>>());
-        }
+        plan.disputes_from = any_uncompared.then_some(Bound::Unbounded);
 
         cx.enter(Phase::Reconciling);
         plan
+    }
+
+    /// Queues the extents to rewrite. Returns false if this needs another step.
+    ///
+    /// An outdated report discards the whole plan, and no replica becomes required during recovery. A replica that is
+    /// dropped between two steps is never read, and the others report their own differences.
+    fn advance_plan(&mut self, cx: &mut Context) -> bool {
+        while let Some((drive, runs)) = self.unplanned.last_mut() {
+            let drive = *drive;
+            let Some(&run) = runs.last() else {
+                self.unplanned.pop();
+                continue;
+            };
+            if !cx.steps.take_one_of(cx.now, PLANNED_PER_STEP) {
+                return false;
+            }
+            Unit::Item.count(1);
+            runs.pop();
+            if run.generation <= self.sealed {
+                continue;
+            }
+            // One run can cover a whole chunk, so it is divided too.
+            if run.count > 1 {
+                runs.push(ReportedRun { first: run.first + 1, count: run.count - 1, ..run });
+            }
+            self.plan_first_extent(cx, drive, run);
+        }
+
+        while let Some(from) = self.disputes_from
+            && let Some((&(key, slot), _)) = self.versions.range((from, Bound::Unbounded)).next()
+        {
+            if !cx.steps.take_one_of(cx.now, PLANNED_PER_STEP) {
+                return false;
+            }
+            Unit::Item.count(1);
+            if self.is_disputed(cx, key) {
+                self.queued.insert(key);
+            }
+            self.disputes_from = Some(Bound::Excluded((key, slot)));
+        }
+        true
+    }
+
+    fn plan_first_extent(&mut self, cx: &Context, drive: DriveIx, run: ReportedRun) {
+        // A drive also reports its stale and leftover replicas, which must not become sources.
+        let Some(chunk) = cx.members.get(run.chunk) else { return };
+        let Some(slot) = chunk.slot_of(drive).filter(|&s| chunk.required.contains(s)) else { return };
+
+        let mut generation = run.generation.max(self.oldest);
+        if Bug::ReconcileIntoNew.fires_if(|| generation != cx.generation) {
+            generation = cx.generation;
+        }
+
+        // Versions below the watermark are kept too. They rank this replica if another one queues the extent.
+        let key = ExtentKey { generation, chunk: run.chunk, extent: run.first };
+        let newest = self.versions.entry((key, slot)).or_default();
+        *newest = run.version.max(*newest);
+        if run.version > self.identical_up_to && !cx.attached.clean {
+            self.queued.insert(key);
+        }
+    }
+
+    /// Frees the versions after the last rewrite. Returns false if this needs another step.
+    fn free_versions(&mut self, cx: &mut Context) -> bool {
+        while !self.versions.is_empty() && cx.steps.take(cx.now, 1) {
+            Unit::Item.count(1);
+            self.versions.pop_last();
+        }
+        self.versions.is_empty()
     }
 
     fn reported_version(&self, key: ExtentKey, slot: Slot) -> Version {
@@ -180,7 +237,7 @@ impl Reconciler {
     fn is_disputed(&self, cx: &Context, key: ExtentKey) -> bool {
         let chunk = &cx.members[key.chunk];
         let versions = || chunk.required.iter().map(|slot| self.reported_version(key, slot));
-        chunk.replicas(chunk.required).all(|replica| cx.peers.is_uncompared(replica))
+        chunk.replicas(chunk.required).all(|replica| self.uncompared[replica.drive])
             && versions().max() > Some(self.highest_durable(cx, key.chunk))
             && versions().max() != versions().min()
     }
@@ -207,7 +264,8 @@ impl Reconciler {
 
     /// Starts more extents. Returns true once all have been rewritten and acknowledged.
     pub fn advance(&mut self, cx: &mut Context, window: &mut WriteWindow) -> bool {
-        if cx.now < self.paused_until {
+        // An incomplete plan could lack the best replica of an extent, or an older generation.
+        if cx.now < self.paused_until || !self.advance_plan(cx) {
             return false;
         }
 
@@ -230,7 +288,7 @@ impl Reconciler {
             self.read_next(cx, window, key, Reading::default());
         }
 
-        self.queued.is_empty() && self.reading.is_empty() && window.is_drained()
+        self.queued.is_empty() && self.reading.is_empty() && window.is_drained() && self.free_versions(cx)
     }
 
     /// Reads the extent from the next replica, or rewrites it if all blocks are found or no replica is left.

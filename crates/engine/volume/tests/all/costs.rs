@@ -7,9 +7,10 @@ use crate::world::newest::{read_and_wait, write_and_wait};
 use crate::world::{BRANCH, CHUNK, Rng, World};
 use proto::control::{JobAssignment, JobWork, SessionKind};
 use proto::limits::CREATION_WINDOW;
-use proto::message::{DriveHello, Fingerprint, Reply, ReplyFrame, Request};
+use proto::message::{DriveHello, Fingerprint, Reply, ReplyFrame, ReportedRun, Request};
 use proto::{
-    ConnectionNumber, DriveId, Geometry, Incarnation, JobId, MemberState, NodeId, ProcessNumber, Span,
+    ChunkIndex, ConnectionNumber, DriveId, Geometry, Incarnation, JobId, MemberState, NodeId, ProcessNumber,
+    Span, Version,
 };
 use std::collections::BTreeSet;
 use volume::{CloseReason, Event};
@@ -108,6 +109,43 @@ fn recovery_finds_a_possible_loss_in_the_last_chunk_without_a_scan() {
         world.hosts[0].session.mark_guests_continuing();
         run_until(&mut world, |world| world.hosts[0].closed.is_some() || world.session().is_serving());
         assert_eq!(world.hosts[0].closed, Some(CloseReason::PossibleDataLoss));
+        assert!(world.longest_step < STEP_MAX);
+    }
+}
+
+#[test]
+fn reconciliation_plans_in_bounded_steps_and_finds_a_write_in_the_last() {
+    for chunks in [2, 24, 96] {
+        let mut world = World::new(1, 3, Metad::with_chunks(chunks));
+        open(&mut world, 1, SessionKind::Guest);
+        write_and_wait(&mut world, 5, 1);
+        write(&mut world, 0, 5, 2);
+        run(&mut world, 0, &[1], 2);
+        world.kill_session(0);
+        assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [2, 1, 1]);
+
+        // Each drive also reports all extents of the other chunks, with a version that needs no rewrite.
+        let generation = world.drive_of(1).current[&(0, 5)].generation;
+        let whole = |chunk| ReportedRun { chunk, first: 0, count: 256, generation, version: Version::ZERO };
+        let host = world.attach(NodeId(1), SessionKind::Guest);
+        let mut reports = 0;
+        for node in (1..=3).map(NodeId) {
+            world.connect(host, node);
+            while world.deliver_to_replica(host, node) {}
+            world.drive_steps(node);
+            for frame in &mut world.hosts[host].links.get_mut(&node).unwrap().to_session {
+                if let Reply::FenceReport(report) = &mut frame.reply
+                    && !report.more
+                {
+                    report.runs.extend((1..chunks).map(ChunkIndex).map(whole));
+                    reports += 1;
+                }
+            }
+        }
+        assert_eq!(reports, 3);
+
+        run_until(&mut world, |world| world.session().is_serving());
+        assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [2; 3]);
         assert!(world.longest_step < STEP_MAX);
     }
 }
