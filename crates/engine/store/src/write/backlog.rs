@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - A replica's record precedes the replica's later writes and zero markers in the journal, and so does a new epoch.
+//! - A replica's record precedes the replica's later writes and zero markers in the journal.
+//! - A new epoch precedes all later entries with new content.
 //! - An update of a branch's record follows all earlier changes to its replicas' records. Each response that waits for a
 //!   flush belongs to such an update, so it never reports a replica or confirms a list that a crash can take back.
 
@@ -136,13 +137,16 @@ impl Context {
     }
 
     /// Queues the records that must precede a change to the blocks of a replica.
-    pub fn queue_records_before_data(&mut self, replica: ReplicaIndex) {
+    ///
+    /// Only new content must follow a new epoch. Background work moves or frees content that is in the journal already,
+    /// and could as well have run before the epoch arrived.
+    pub fn queue_records_before_data(&mut self, replica: ReplicaIndex, is_new_content: bool) {
         if self.backlog.is_empty() {
             return;
         }
         let ReplicaRecord { branch, chunk, .. } = self.disk().records.replica(replica).record;
-        if self.backlog.branches.get(&branch).is_some_and(|pending| pending.has_new_epoch) {
-            // This is rare, because a session waits for the response to the request that brought its epoch.
+        if is_new_content && self.backlog.branches.get(&branch).is_some_and(|pending| pending.has_new_epoch) {
+            // This is only a safeguard, because a session waits for the response to the request that brought its epoch.
             self.queue_whole_backlog(branch);
         } else if self.backlog.remove(branch, chunk) {
             self.queue_slot(branch, self.disk().records.replica(replica).slot, Completion::None);

@@ -1,6 +1,6 @@
 //! Tests of bulk work that a crash, a shutdown or another request interrupts.
 
-use super::bench::{BRANCH, Bench, CHUNK, g, list, scope, scope_of};
+use super::bench::{BRANCH, Bench, CHUNK, g, list, record, scope, scope_of};
 use proto::message::{Reply, Request, Scope};
 use proto::*;
 use store::{Effect, Event};
@@ -86,6 +86,41 @@ fn a_write_follows_the_record_of_its_epoch() {
     run_until(&mut bench, is_ack);
     bench.restart(false);
     assert_eq!(bench.store.branch(LARGE).unwrap().epoch, Epoch(2));
+}
+
+#[test]
+fn reclaiming_a_discard_does_not_queue_the_backlog_of_a_new_epoch() {
+    let mut bench = created();
+    let scope = scope_of(LARGE.0, 0);
+    let Scope { branch, chunk, incarnation, .. } = scope;
+    bench.submit_write(scope, 1, 1, 0);
+    bench.submit_write(scope, 2, 2, 0);
+    bench.advance(Span::secs(5));
+
+    // The end of the flush lets the reclaimer replace the zeroed layer with a marker.
+    bench.held_flushes = Some(Vec::new());
+    let payload = Payload::empty();
+    let zero = record(RecordKind::Zero, 2, 3, BlockRange::new(0, 16), &payload);
+    let record = Record { branch, chunk, incarnation, ..zero };
+    bench.request_with(scope, Request::Write { record, payload, has_credit: true });
+    bench.request_with(scope, Request::Flush);
+    configure_all(&mut bench);
+    bench.submit(101, Scope { epoch: Epoch(2), ..scope }, fence());
+    assert_eq!(bench.store.extents(LARGE, chunk).len(), 2);
+    for io in bench.held_flushes.take().unwrap() {
+        bench.medium.submit(io, store::IoOp::Flush);
+    }
+    bench.settle();
+    let is_replaced = (0..1000).any(|_| {
+        bench.event(Event::Wake);
+        bench.store.extents(LARGE, chunk).len() == 1
+    });
+    assert!(is_replaced);
+
+    bench.restart(false);
+    assert_eq!(bench.store.branch(LARGE).unwrap().epoch, Epoch(1), "the marker waited for all records");
+    let (block, ..) = bench.store.block(LARGE, chunk, 0, message::View::Head, &bench.medium).unwrap();
+    assert!(matches!(block, store::view::BlockView::Zero));
 }
 
 #[test]
