@@ -60,6 +60,22 @@ impl MetaState {
         sets.map(|sets| sets.visible.len()).sum()
     }
 
+    /// Counts the visible snapshots of a volume that blockd does not keep for its own use, and names the oldest
+    /// `names_max` of them.
+    pub(crate) fn wanted_snapshots(&self, volume: VolumeId, names_max: usize) -> (u64, Vec<String>) {
+        let mut count = 0;
+        let mut names = Vec::new();
+        for branch in self.branches_of(volume) {
+            let Some(sets) = self.snapshot_sets(branch) else { continue };
+            count += sets.wanted.len() as u64;
+            for generation in sets.wanted.iter().take(names_max - names.len()) {
+                Unit::View.count(1);
+                names.push(self.snapshots[&(branch, *generation)].name.clone());
+            }
+        }
+        (count, names)
+    }
+
     /// Looks up a snapshot of a volume by name. Hidden snapshots are found too.
     pub fn snapshot_named(&self, volume: VolumeId, name: &str) -> Option<(SnapshotKey, &Snapshot)> {
         let key = *self.index.snapshots.get(&(volume, name.to_owned()))?;
@@ -222,9 +238,11 @@ impl MetaState {
     ) {
         let row = self.snapshots.get_mut(&key).expect("the caller looked it up");
         assert!(!row.is_hidden() && !purpose.is_hidden(), "the indexes keep hidden snapshots apart");
+        self.index.remove_snapshot(key, row);
         row.labels = labels;
         row.marks = marks.non_empty();
         row.set_purpose(purpose);
+        self.index.add_snapshot(key, row);
     }
 
     /// Hides all snapshots of a branch that is being erased, and ends any seal in progress. The branch's sweep removes

@@ -10,6 +10,7 @@ use crate::stored::Snapshot;
 use crate::stored::move_job::MoveKind;
 use proto::work::ViewMap;
 use proto::{BranchId, Configuration, DriveId, Generation, Generations, JobId, NodeId, RequestId, VolumeId};
+use schema::snapshots::Keeper;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The snapshots of one branch by kind, so that a lookup of one kind does not visit thousands of another.
@@ -20,6 +21,8 @@ pub(crate) struct BranchSnapshots {
     pub(crate) points: BTreeSet<Generation>,
     /// The snapshots that administrators see.
     pub(crate) visible: BTreeSet<Generation>,
+    /// The visible snapshots that blockd does not keep for its own use. Deleting them with their volume needs consent.
+    pub(crate) wanted: BTreeSet<Generation>,
     /// The visible snapshots that were given a protection, by the date at which it ends.
     pub(crate) protected_by_date: BTreeSet<(u64, Generation)>,
     /// The same snapshots, by the uptime at which their protection ends.
@@ -83,6 +86,9 @@ impl Index {
             self.hidden.insert(key);
         } else {
             of_branch.visible.insert(generation);
+            if row.purpose().keeper() != Keeper::System {
+                of_branch.wanted.insert(generation);
+            }
             if row.protect_until_ms > 0 || row.protect_until_uptime_ms > 0 {
                 of_branch.protected_by_date.insert((row.protect_until_ms, generation));
                 of_branch.protected_by_uptime.insert((row.protect_until_uptime_ms, generation));
@@ -101,6 +107,7 @@ impl Index {
         of_branch.all.remove(generation);
         of_branch.points.remove(&generation);
         of_branch.visible.remove(&generation);
+        of_branch.wanted.remove(&generation);
         of_branch.protected_by_date.remove(&(row.protect_until_ms, generation));
         of_branch.protected_by_uptime.remove(&(row.protect_until_uptime_ms, generation));
         if of_branch.all.is_empty() {

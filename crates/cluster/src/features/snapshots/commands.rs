@@ -16,7 +16,6 @@ use crate::stored::{SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRena
 use proto::{BranchId, Generation, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::snapshots::Keeper;
 use schema::v1::SnapshotPurpose;
 
 type SnapshotKey = (BranchId, Generation);
@@ -179,10 +178,8 @@ pub(crate) fn check_snapshots_allow_delete(
     if with_snapshots {
         return Ok(());
     }
-    let wanted = || state.snapshots_of(volume).filter(|(_, s)| s.purpose().keeper() != Keeper::System);
-    let count = wanted().count() as u64;
+    let (count, snapshots) = state.wanted_snapshots(volume, NAMES_SHOWN_MAX);
     if count > 0 {
-        let snapshots = wanted().take(NAMES_SHOWN_MAX).map(|(_, s)| s.name.clone()).collect();
         return Err(AdminRefusal::HasSnapshots { name: name(), count, snapshots });
     }
     Ok(())

@@ -5,7 +5,8 @@ use crate::features::rewind::commands::POINTS_PER_COMMAND;
 use crate::stored::{HistoryDrop, HistoryRecord, Sweep, ViewId, VolumeDelete};
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::snapshot_request;
-use crate::{MetaState, Op};
+use crate::testing::{MIB, World};
+use crate::{AdminRefusal, MetaState, Op};
 use proto::work::{Unit, Work};
 use proto::{BranchId, Span};
 use schedule::calendar::MINUTE;
@@ -139,4 +140,18 @@ fn the_rows_of_an_erased_history_are_swept_across_a_restart() {
         fleet.until("swept", 30, |fleet| fleet.state.next_unswept().is_none());
         assert_eq!(stored(&fleet), 0);
     }
+}
+
+#[test]
+fn a_refused_deletion_counts_the_snapshots_without_visiting_them() {
+    let (mut world, volume, _) = World::with_volume(3, MIB);
+    world.is_unchecked = true;
+    for number in 0..400 {
+        world.snapshot(volume, &format!("s{number}")).unwrap();
+    }
+    world.longest_step = 0;
+    let refused = world.admin(VolumeDelete { volume, force: None, with_snapshots: false });
+    assert!(matches!(refused, Err(AdminRefusal::HasSnapshots { count: 400, .. })), "{refused:?}");
+    assert!(world.longest_step < 100, "{}", world.longest_step);
+    world.compare();
 }
