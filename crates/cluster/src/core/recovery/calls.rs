@@ -107,6 +107,16 @@ mod tests {
     use proto::control::WatchUpdate;
 
     #[test]
+    fn the_leader_refuses_the_loss_of_an_unknown_drive() {
+        let mut fleet = Fleet::new(3);
+        // Without a restore, the command itself would refuse any drive.
+        fleet.state.recovery.insert((), crate::stored::Recovery::default());
+        let refused =
+            fleet.call(rpc::LoseDrive, v1::LoseDriveRequest { drive: 987_654, ..Default::default() });
+        assert!(matches!(refused, Err(crate::AdminRefusal::NotFound { .. })), "{refused:?}");
+    }
+
+    #[test]
     fn a_dry_run_orders_no_repair() {
         let (mut fleet, _) = Fleet::with_guest(3, 16);
         let has_order = |fleet: &Fleet| {

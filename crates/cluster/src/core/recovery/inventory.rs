@@ -13,6 +13,7 @@ use crate::core::commands::validate::check_name;
 use crate::core::membership::drives::confirm_mounts;
 use crate::core::tables::changelog::Change;
 use crate::core::tables::page_of;
+use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{
     Down, DriveLost, FoundPage, Inventory, InventoryParts, Node, NodeAdded, NodeRejoin, PageCursor, Phase,
@@ -318,13 +319,8 @@ impl Apply for DriveLost {
     /// Declares a drive permanently lost, so that no branch waits for it any longer.
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let drive = self.drive;
-        let named = |page: &FoundPage| {
-            Unit::Chunk.count(page.replicas.len());
-            page.replicas.iter().any(|r| r.configuration.member(drive).is_some())
-        };
-        let known = state.drives.contains_key(&drive) || state.found_pages.values().any(named);
         let slices = BTreeSet::from_iter(state.slices_of(drive).chain([drive]));
-        let Some(r) = state.recovery_mut().filter(|_| known) else {
+        let Some(r) = state.recovery_mut() else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
         };
         // This is allowed even if the drive has reported: a rolled-back drive reports without the expected
@@ -335,6 +331,27 @@ impl Apply for DriveLost {
         r.lost_drives.extend(slices);
         state.log_event(at, EventKind::DriveLost { drive });
         Ok(AdminResponse::Done)
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        view.state.check_drive_is_named(self.drive)
+    }
+}
+
+impl MetaState {
+    /// Refuses a drive that neither the metadata nor a reported configuration names.
+    ///
+    /// This may visit all found replicas, so only the leader runs it. It only catches a mistyped ID: the loss of a drive
+    /// that no configuration names decides nothing.
+    pub(super) fn check_drive_is_named(&self, drive: DriveId) -> Result<(), AdminRefusal> {
+        let named = |page: &FoundPage| {
+            Unit::Chunk.count(page.replicas.len());
+            page.replicas.iter().any(|r| r.configuration.member(drive).is_some())
+        };
+        if self.drives.contains_key(&drive) || self.found_pages.values().any(named) {
+            return Ok(());
+        }
+        Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() })
     }
 }
 

@@ -409,7 +409,7 @@ fn a_volume_stays_frozen_if_an_in_sync_replica_was_erased() {
         world.state.is_frozen(branch),
         "the erased replica implies a newer configuration that no drive reported"
     );
-    let unknown_drive = world.admin(DriveLost { drive: DriveId(5) });
+    let unknown_drive = world.state.check_drive_is_named(DriveId(5));
     assert!(matches!(unknown_drive, Err(AdminRefusal::NotFound { .. })), "{unknown_drive:?}");
 }
 
