@@ -58,9 +58,8 @@ impl MetaState {
     }
 
     /// Queues the replicas of an erased branch's last pages for deletion, and removes some of its snapshot rows.
-    /// Returns false if nothing was left.
-    pub(crate) fn sweep(&mut self, branch: BranchId) -> bool {
-        let Some(mut rest) = self.unswept.remove(&branch) else { return false };
+    fn sweep(&mut self, branch: BranchId) {
+        let mut rest = self.unswept.remove(&branch).expect("the caller knows that the branch is unswept");
         let mut chunks = self.unswept_chunks.remove(&branch).expect("an unswept branch has its chunks");
         rest.step += 1;
         for _ in 0..SWEEP_PAGES {
@@ -85,14 +84,34 @@ impl MetaState {
             self.unswept.insert(branch, rest);
             self.unswept_chunks.insert(branch, chunks);
         }
-        true
     }
 
     /// Returns whether the replica is queued for deletion, or belongs to a branch that is being swept.
     pub fn is_discarded(&self, drive: DriveId, replica: &StoredReplica) -> bool {
+        self.is_in_garbage(drive, replica) || self.unswept.contains_key(&replica.branch)
+    }
+
+    /// Returns whether the replica is queued for deletion.
+    pub(crate) fn is_in_garbage(&self, drive: DriveId, replica: &StoredReplica) -> bool {
         let page = self.garbage.get(&(drive, replica.branch, page_of(replica.chunk)));
         page.is_some_and(|page| page.replicas.contains(&ReplicaId::from(replica)))
-            || self.unswept.contains_key(&replica.branch)
+    }
+
+    /// Returns whether a later sweep will queue the replica for deletion.
+    pub(crate) fn awaits_sweep(&self, cursor: &mut Cursor, drive: DriveId, replica: &StoredReplica) -> bool {
+        let Some(chunks) = self.unswept_chunks.get(&replica.branch) else { return false };
+        let Some(config) = cursor.get_in(chunks, replica.chunk) else { return false };
+        config
+            .members
+            .iter()
+            .any(|m| m.location.drive == drive && m.location.incarnation == replica.incarnation)
+    }
+
+    /// Returns whether the drive has to erase replicas of the branch, now or after a sweep.
+    pub(crate) fn has_garbage_of(&self, drive: DriveId, branch: BranchId) -> bool {
+        let unswept = self.unswept.get(&branch).and_then(|rest| rest.replicas.get(&drive.0));
+        unswept.is_some_and(|count| *count > 0)
+            || self.garbage.range((drive, branch, 0)..=(drive, branch, u32::MAX)).next().is_some()
     }
 
     /// Queues a replica for deletion, unless its drive has been removed.
@@ -180,8 +199,17 @@ impl Apply for Sweep {
         HoldRule::Free
     }
 
-    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
-        state.next_unswept() == Some((self.branch, self.step)) && state.sweep(self.branch)
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let Sweep { branch, step } = *self;
+        if state.next_unswept() != Some((branch, step)) {
+            return false;
+        }
+        state.sweep(branch);
+        // Drives may have reported other replicas of the branch. Its adoption, and that of its forks, has waited.
+        if !state.unswept.contains_key(&branch) && state.found_of(branch).next().is_some() {
+            state.restart_examination(at);
+        }
+        true
     }
 }
 

@@ -6,6 +6,7 @@
 
 use super::reconstruct::{Draft, Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
+use crate::core::branches::chunks::Cursor;
 use crate::core::branches::layouts::LayoutRuns;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
@@ -106,16 +107,16 @@ impl MetaState {
     /// deletion.
     fn note_found(&mut self, drive: DriveId, reported: &BranchInventory) -> bool {
         let branch = reported.branch;
-        // Replicas that are queued for deletion do not count as found.
-        while self.sweep(branch) {}
         Unit::Chunk.count(reported.replicas.len());
         let mut record = reported.clone();
         let mut replicas = std::mem::take(&mut record.replicas);
+        // Replicas that are going to be erased do not count as found.
+        let mut cursor = Cursor::default();
         replicas.retain(|r| {
-            !self.is_discarded(drive, &StoredReplica { branch, chunk: r.chunk, incarnation: r.incarnation })
+            let replica = StoredReplica { branch, chunk: r.chunk, incarnation: r.incarnation };
+            !self.is_in_garbage(drive, &replica) && !self.awaits_sweep(&mut cursor, drive, &replica)
         });
-        let has_garbage = self.garbage.range((drive, branch, 0)..=(drive, branch, u32::MAX)).next().is_some();
-        if replicas.is_empty() && has_garbage {
+        if replicas.is_empty() && self.has_garbage_of(drive, branch) {
             return false;
         }
         self.found.entry((branch, drive)).or_insert(record);

@@ -360,6 +360,10 @@ impl MetaState {
     pub(super) fn reconstruct(&self, branch: BranchId) -> Result<Reconstructed, Blocker> {
         let sources = self.sources(branch)?;
         let geometry = sources.geometry().ok_or(Blocker::Missing)?;
+        if self.unswept.contains_key(&branch) {
+            // The sweep of the erased branch would remove the pages and snapshots of the adopted one.
+            return Err(Blocker::Pending);
+        }
         let draft = self.drafts.get(&branch).filter(|draft| draft.is_finished).ok_or(Blocker::Pending)?;
         // An outstanding inventory may explain why replicas are missing.
         if !draft.unreported.is_empty() {

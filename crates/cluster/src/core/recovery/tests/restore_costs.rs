@@ -2,7 +2,7 @@
 
 use super::restore::{FROZEN, RESTORE_MS, install_state, inventory_of, rejoin, restore};
 use crate::core::recovery::Blocker;
-use crate::stored::{Attach, Discard, DriveLost, Inventory, VolumeRename};
+use crate::stored::{Attach, Discard, DriveLost, Inventory, Sweep, VolumeRename};
 use crate::testing::{MIB, World, attach_op, delete_op, drive_of, states};
 use crate::{AdminRefusal, MetaState};
 use proto::MemberState::{self, InSync, Stale};
@@ -128,4 +128,28 @@ fn a_name_is_not_served_while_a_newer_claim_waits_for_its_turn() {
     assert_eq!(world.node(by_name), FROZEN);
     while world.step_backlog() {}
     assert_eq!(world.lookup("v").0, large);
+}
+
+#[test]
+fn an_inventory_does_not_finish_the_sweep_of_an_erased_volume() {
+    let (mut world, volume, branch) = World::with_fragmented_volume(3072);
+    let truth = world.state.clone();
+    world.admin(delete_op(volume)).unwrap();
+    let backup = world.state.clone();
+    restore(&mut world, &backup);
+    report(&mut world, 1, inventory_of(&truth, drive_of(1)));
+    assert_eq!(world.state.next_unswept(), Some((branch, 1)));
+    assert!(world.state.found_branches().is_empty());
+
+    // The sweep knows no replica on node 5.
+    report(&mut world, 5, inventory_of(&truth, drive_of(1)));
+    while world.step_backlog() {}
+    assert_eq!(world.state.blocker(branch), Some(Blocker::Pending));
+    while let Some((_, step)) = world.state.next_unswept() {
+        assert!(world.internal(Sweep { branch, step }));
+    }
+    while world.step_backlog() {}
+    assert!(matches!(world.state.blocker(branch), Some(Blocker::Drives(_))));
+    assert_eq!(world.state.garbage_count(drive_of(1)), 3072);
+    world.compare();
 }
