@@ -2446,6 +2446,29 @@ impl ::prost::Name for FoundPage {
         "/blockd.stored.FoundPage".into()
     }
 }
+/// The removal of the pages in which a drive has reported replicas of a branch.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FoundDrop {
+    /// Whether the replicas are queued for deletion. Otherwise they are only forgotten.
+    #[prost(bool, required, tag = "1")]
+    pub erases: bool,
+    /// The first page that has not been visited.
+    #[prost(uint32, required, tag = "2")]
+    pub page: u32,
+    /// The pages that a later inventory has replaced. They stay.
+    #[prost(message, required, tag = "3")]
+    pub renewed: ::proto::SortedSet<u32>,
+}
+impl ::prost::Name for FoundDrop {
+    const NAME: &'static str = "FoundDrop";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.FoundDrop".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.FoundDrop".into()
+    }
+}
 /// The stale replicas among one page of chunks.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StalenessPage {

@@ -22,9 +22,9 @@ use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
 use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
 use crate::stored::{
-    AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, FoundPage, Frozen, GarbagePage, Header,
-    Hold, Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint, ScheduleRun, Settings,
-    StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
+    AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, FoundDrop, FoundPage, Frozen,
+    GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint,
+    ScheduleRun, Settings, StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
 };
 use proto::access::AccessList;
 use proto::control::MetaResponse;
@@ -87,6 +87,8 @@ schema::tables! {
         pub(crate) found: Table<(BranchId, DriveId), BranchInventory>,
         /// The reported replicas that have not been recognized as members of a configuration, by page of chunks.
         pub(crate) found_pages: ItemTable<(BranchId, DriveId, u32), FoundPage>,
+        /// The `found_pages` that no longer count, and have yet to be removed.
+        pub(crate) found_drops: Table<(BranchId, DriveId), FoundDrop>,
         /// The branches that recovery has to examine. The cursor is for pruning those that are already installed.
         pub(crate) unexamined: Table<BranchId, PageCursor>,
         /// The progress of each of the `drafts`.
@@ -129,12 +131,16 @@ impl MetaState {
         let response = cached.unwrap_or_else(|| {
             let last_event = self.header.last_event;
             let basis = self.recovery_basis();
+            let was_dropping = !self.found_drops.is_empty();
             let response = match self.check_hold(command) {
                 Ok(()) => command.op.apply(self, command.at_ms),
                 Err(refusal) => Response::Admin(Err(refusal)),
             };
             if self.recovery_basis() != basis {
                 self.restart_examination(command.at_ms);
+            } else if !was_dropping && !self.found_drops.is_empty() {
+                // A command may drop the found replicas of many branches, and takes one step for all of them.
+                self.work_on_backlog(command.at_ms);
             }
             self.audit_command(command, &response, last_event);
             self.grant_to_creator(command, &response);

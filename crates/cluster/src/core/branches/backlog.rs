@@ -1,5 +1,5 @@
 //! Continues the passes over chunks that are too long for one command: after the move of a drive
-//! (`core/membership/drive_move.rs`), and after a metadata restore (`core/recovery/examine.rs`).
+//! (`core/membership/drive_move.rs`), and after a metadata restore (`core/recovery/examine.rs` and `drops.rs`).
 //!
 //! The command that causes the work takes the first step, which is enough for small volumes. The leader proposes a
 //! [`BacklogStep`] for each further one. All progress is in stored rows, so a new leader or a restarted metad continues
@@ -22,7 +22,8 @@ const RETRY: Span = Span::millis(20);
 impl MetaState {
     /// Returns the command that continues the backlog, unless that is empty.
     pub(crate) fn next_backlog_step(&self) -> Option<BacklogStep> {
-        let has_work = !self.readdressing.is_empty() || !self.unexamined.is_empty();
+        let has_work =
+            !self.readdressing.is_empty() || !self.found_drops.is_empty() || !self.unexamined.is_empty();
         has_work.then(|| BacklogStep { number: self.header.last_backlog_step.unwrap_or(0) + 1 })
     }
 
@@ -30,8 +31,10 @@ impl MetaState {
     pub(crate) fn work_on_backlog(&mut self, at: u64) {
         let mut visited = 0;
         while visited < STEP_CHUNKS {
-            // Moves come first, because they change the pages from which frozen branches are reconstructed.
-            let Some(chunks) = self.readdress_next(at).or_else(|| self.examine_next(at)) else { break };
+            // Examinations come last, because moves and drops change the pages from which branches are reconstructed.
+            let cost =
+                self.readdress_next(at).or_else(|| self.drop_next_found()).or_else(|| self.examine_next(at));
+            let Some(chunks) = cost else { break };
             visited += chunks.max(VISIT_MIN);
         }
     }

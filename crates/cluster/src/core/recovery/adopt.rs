@@ -8,11 +8,10 @@ use crate::core::branches::chunks::Chunks;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
-use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{Adopt, Branch, Class, Discard, Phase, Volume};
 use proto::limits::COPIES_MAX;
-use proto::{BranchId, Epoch, Generation, Level, ReplicaLocation, VolumeId, VolumeLabel};
+use proto::{BranchId, Epoch, Generation, Level, VolumeId, VolumeLabel};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1;
@@ -173,26 +172,6 @@ impl MetaState {
         let label = adoption.new[0].1.label.clone();
         // A branch whose recorded name is invalid stays listed, and an administrator can adopt it under another one.
         let _ = self.adopt(at, adoption, &label);
-    }
-
-    /// Queues all found replicas of the branch for deletion, except the members of its configurations.
-    pub(crate) fn discard_found(&mut self, branch: BranchId) {
-        self.take_draft(branch);
-        for drive in Vec::from_iter(self.found_of(branch).map(|(drive, _)| drive)) {
-            let Some(node) = self.drives.get(&drive).map(|d| d.node) else { continue };
-            for (page, _) in Vec::from_iter(self.found_pages_of(branch, drive)) {
-                for r in self.leftovers(branch, drive, page) {
-                    self.discard(
-                        branch,
-                        r.chunk,
-                        ReplicaLocation { node, drive, incarnation: r.incarnation },
-                    );
-                }
-                self.found_pages.remove(&(branch, drive, page));
-            }
-            self.found.remove(&(branch, drive));
-            self.record_change(Change::Garbage(drive));
-        }
     }
 }
 

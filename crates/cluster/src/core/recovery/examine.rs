@@ -46,7 +46,7 @@ impl MetaState {
         self.forget_drafts();
         let found = self.found.keys().map(|(branch, _)| branch);
         let branches = BTreeSet::from_iter(self.frozen.keys().chain(found).copied());
-        if branches.is_empty() {
+        if branches.is_empty() && self.found_drops.is_empty() {
             return;
         }
         Unit::Item.count(branches.len());

@@ -110,6 +110,9 @@ impl MetaState {
         Unit::Chunk.count(reported.replicas.len());
         let mut record = reported.clone();
         let mut replicas = std::mem::take(&mut record.replicas);
+        for adjacent in replicas.chunk_by(|a, b| page_of(a.chunk) == page_of(b.chunk)) {
+            self.renew_found_page(branch, drive, page_of(adjacent[0].chunk));
+        }
         // Replicas that are going to be erased do not count as found.
         let mut cursor = Cursor::default();
         replicas.retain(|r| {

@@ -15,6 +15,7 @@
 mod adopt;
 mod calls;
 pub mod damage;
+mod drops;
 mod examine;
 mod inventory;
 mod labels;
@@ -107,7 +108,8 @@ impl MetaState {
     /// Returns the pages in which a drive has found replicas of the branch, each with their number.
     fn found_pages_of(&self, branch: BranchId, drive: DriveId) -> impl Iterator<Item = (u32, usize)> {
         let pages = self.found_pages.range((branch, drive, 0)..=(branch, drive, u32::MAX));
-        pages.map(|(key, page)| (key.2, page.replicas.len()))
+        let current = pages.filter(move |(key, _)| !self.is_dropped_page(branch, drive, key.2));
+        current.map(|(key, page)| (key.2, page.replicas.len()))
     }
     /// Returns the found replicas of a drive in one page, ordered by chunk.
     fn found_in(&self, branch: BranchId, drive: DriveId, page: u32) -> &[ReplicaInventory] {
@@ -249,17 +251,5 @@ impl MetaState {
         // The drive stays in `reported`, so that it is not mistaken for a drive that was added after the backup.
         r.parts.remove(&drive.0);
         self.forget_found(drive);
-    }
-
-    fn forget_found(&mut self, drive: DriveId) {
-        let branches: Vec<BranchId> =
-            self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b).collect();
-        for branch in branches {
-            for (page, replicas) in Vec::from_iter(self.found_pages_of(branch, drive)) {
-                Unit::Chunk.count(replicas);
-                self.found_pages.remove(&(branch, drive, page));
-            }
-            self.found.remove(&(branch, drive));
-        }
     }
 }

@@ -65,6 +65,7 @@ impl MetaState {
         self.recovery.insert((), recovery);
         self.found.retain(|_, _| false);
         while self.found_pages.pop_first().is_some() {}
+        self.found_drops.retain(|_, _| false);
         self.unexamined.retain(|_, _| false);
         self.forget_drafts();
         for branch in self.branches.keys() {

@@ -42,7 +42,10 @@ impl MetaState {
     /// Returns the number of found replicas on each drive.
     pub fn found_by_drive(&self) -> BTreeMap<DriveId, u32> {
         let mut counts = BTreeMap::new();
-        for ((_, drive, _), f) in &self.found_pages {
+        for ((branch, drive, page), f) in &self.found_pages {
+            if self.is_dropped_page(*branch, *drive, *page) {
+                continue;
+            }
             *counts.entry(*drive).or_default() += u32::try_from(f.replicas.len()).unwrap_or(u32::MAX);
         }
         counts

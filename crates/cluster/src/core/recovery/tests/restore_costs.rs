@@ -153,3 +153,53 @@ fn an_inventory_does_not_finish_the_sweep_of_an_erased_volume() {
     assert_eq!(world.state.garbage_count(drive_of(1)), 3072);
     world.compare();
 }
+
+/// Returns a found branch of 8,192 chunks that only node 1 has reported, and that node's inventory.
+fn with_found_branch() -> (World, BranchId, Vec<BranchInventory>) {
+    let (mut world, _, branch) = World::with_fragmented_volume(8192);
+    let truth = restore(&mut world, &World::with_nodes(5).state);
+    let inventory = inventory_of(&truth, drive_of(1));
+    report(&mut world, 1, inventory.clone());
+    while world.step_backlog() {}
+    world.longest_step = 0;
+    (world, branch, inventory)
+}
+
+#[test]
+fn found_replicas_are_discarded_in_bounded_steps_across_a_restart() {
+    let (mut world, branch, _) = with_found_branch();
+    world.admin(Discard { branch }).unwrap();
+    assert!(world.state.found_views().is_empty() && world.state.found_by_drive().is_empty());
+    world.restart();
+    while world.step_backlog() {}
+    assert!(world.longest_step < 6000, "{}", world.longest_step);
+    assert_eq!(world.state.garbage_count(drive_of(1)), 8192);
+    world.compare();
+}
+
+#[test]
+fn a_new_inventory_does_not_mix_with_one_that_is_being_dropped() {
+    let (mut world, _, mut branches) = with_found_branch();
+    world.mount(1, &[77, 78]);
+    assert!(world.longest_step < 6000, "{}", world.longest_step);
+    // The drop has passed the first of these chunks, and has not reached the second.
+    branches[0].replicas.retain(|replica| [0, 8000].contains(&replica.chunk.0));
+    let from = world.state.first_epoch();
+    let mounts = vec![MountId(77), MountId(78)];
+    world.node(Inventory {
+        node: NodeId(1),
+        drive: drive_of(1),
+        from,
+        mounts,
+        scan: 1,
+        part: 0,
+        parts: 1,
+        branches,
+    });
+    assert_eq!(world.state.found_views()[0].replicas, 2);
+    world.restart();
+    while world.step_backlog() {}
+    assert_eq!(world.state.found_by_drive()[&drive_of(1)], 2);
+    assert_eq!(world.state.garbage_count(drive_of(1)), 0);
+    world.compare();
+}
