@@ -1361,6 +1361,37 @@ impl ::prost::Name for RemovedDrive {
         "/blockd.stored.RemovedDrive".into()
     }
 }
+/// The pass that marks the replicas of a rolled-back drive as stale.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Demotion {
+    /// The node that reported the drive.
+    #[prost(message, required, tag = "1")]
+    pub node: ::proto::NodeId,
+    /// The pass continues with this branch, or with the next one that uses the drive.
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+    /// The first page of that branch that has not been visited.
+    #[prost(uint32, required, tag = "3")]
+    pub page: u32,
+    /// The number of replicas that have become stale, in that branch and in total.
+    #[prost(uint32, required, tag = "4")]
+    pub stale_in_branch: u32,
+    #[prost(uint32, required, tag = "5")]
+    pub stale: u32,
+    /// The number of replicas that have stayed in-sync, because their chunk has no other such member.
+    #[prost(uint32, required, tag = "6")]
+    pub last: u32,
+}
+impl ::prost::Name for Demotion {
+    const NAME: &'static str = "Demotion";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Demotion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Demotion".into()
+    }
+}
 /// Initializes the cluster.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct ClusterInit {

@@ -22,7 +22,7 @@ use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
 use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
 use crate::stored::{
-    AuditHead, Branch, CachedResponse, Damage, Drive, DrivePlacement, FoundDrop, FoundPage, Frozen,
+    AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DrivePlacement, FoundDrop, FoundPage, Frozen,
     GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint,
     ScheduleRun, Settings, StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
 };
@@ -77,6 +77,8 @@ schema::tables! {
         pub(crate) unswept: Table<BranchId, Unswept>,
         /// The branches whose configurations may still name the previous node of a moved drive.
         pub(crate) readdressing: Table<BranchId, PageCursor>,
+        /// The rolled-back drives whose replicas have yet to be marked as stale.
+        pub(crate) demotions: Table<DriveId, Demotion>,
         pub(crate) jobs: Table<JobId, JobRow>,
         pub(crate) schedules: Table<ScheduleId, ScheduleRow>,
         pub(crate) schedule_runs: Table<(VolumeId, ScheduleId), ScheduleRun>,

@@ -1,5 +1,6 @@
-//! Continues the passes over chunks that are too long for one command: after the move of a drive
-//! (`core/membership/drive_move.rs`), and after a metadata restore (`core/recovery/examine.rs` and `drops.rs`).
+//! Continues the passes over chunks that are too long for one command: after a drive was moved or rolled back
+//! (`core/membership/drive_move.rs` and `demotion.rs`), and after a metadata restore (`core/recovery/examine.rs` and
+//! `drops.rs`).
 //!
 //! The command that causes the work takes the first step, which is enough for small volumes. The leader proposes a
 //! [`BacklogStep`] for each further one. All progress is in stored rows, so a new leader or a restarted metad continues
@@ -22,8 +23,10 @@ const RETRY: Span = Span::millis(20);
 impl MetaState {
     /// Returns the command that continues the backlog, unless that is empty.
     pub(crate) fn next_backlog_step(&self) -> Option<BacklogStep> {
-        let has_work =
-            !self.readdressing.is_empty() || !self.found_drops.is_empty() || !self.unexamined.is_empty();
+        let has_work = !self.readdressing.is_empty()
+            || !self.demotions.is_empty()
+            || !self.found_drops.is_empty()
+            || !self.unexamined.is_empty();
         has_work.then(|| BacklogStep { number: self.header.last_backlog_step.unwrap_or(0) + 1 })
     }
 
@@ -32,8 +35,11 @@ impl MetaState {
         let mut visited = 0;
         while visited < STEP_CHUNKS {
             // Examinations come last, because moves and drops change the pages from which branches are reconstructed.
-            let cost =
-                self.readdress_next(at).or_else(|| self.drop_next_found()).or_else(|| self.examine_next(at));
+            let cost = self
+                .readdress_next(at)
+                .or_else(|| self.demote_next(at))
+                .or_else(|| self.drop_next_found())
+                .or_else(|| self.examine_next(at));
             let Some(chunks) = cost else { break };
             visited += chunks.max(VISIT_MIN);
         }

@@ -11,12 +11,11 @@ use crate::stored::{
     Drive, DriveDown, DriveFill, DriveGrown, DriveIdentified, DriveMounted, DriveRemove, DriveRetire,
     DriveUp, Filled, JobStarted, RemovedDrive,
 };
-use proto::control::{ChangeCause, MetaRefusal, MetaResponse, StoredReplica};
-use proto::{ChunkIndex, Configuration, DriveId, MemberState, MountId, NodeId};
+use proto::control::{MetaRefusal, MetaResponse, StoredReplica};
+use proto::{DriveId, MountId, NodeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::{self, JobState};
-use std::collections::BTreeMap;
 
 /// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.
 const MOUNTS_MAX: usize = 256;
@@ -103,54 +102,6 @@ impl MetaState {
             }
         }
         self.record_change(Change::Garbage(drive));
-    }
-
-    /// Marks a drive as rolled back, and its replicas as stale. A replica that is the last in-sync member of
-    /// its chunk keeps its state, and the chunk stays unavailable until an administrator intervenes.
-    fn mark_rolled_back(&mut self, at: u64, id: DriveId) {
-        let drive = self.drives.get_mut(&id).expect("looked up by the caller");
-        drive.rolled_back = true;
-        drive.changes += 1;
-        let node = drive.node;
-        let branches: Vec<_> =
-            self.index.uses.get(&id).map(|u| u.keys().copied().collect()).unwrap_or_default();
-        // Frozen branches are skipped: they will be reconstructed from the inventories of all drives.
-        let branches = branches.into_iter().filter(|b| !self.is_frozen(*b)).collect::<Vec<_>>();
-        let mut stale = 0;
-        let mut last = 0;
-        for branch in branches {
-            let mut changes: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
-            let chunks = &self.chunks[&branch];
-            for (chunk, mut config) in (0..chunks.pages())
-                .filter(|p| chunks.page_has_drive(*p, id))
-                .flat_map(|p| chunks.page(p))
-                .filter(|(_, config)| config.number.0 > 0)
-            {
-                let others = config.in_sync().any(|member| member.location.drive != id);
-                let Some(member) =
-                    config.members.iter_mut().find(|member| member.location.drive == id && member.in_sync())
-                else {
-                    continue;
-                };
-                if !others {
-                    last += 1;
-                    continue;
-                }
-                member.state = MemberState::Stale;
-                config.number = config.number.next();
-                stale += 1;
-                changes.insert(chunk, config);
-            }
-            let changed: Vec<ChunkIndex> = changes.keys().copied().collect();
-            self.set_chunks(at, branch, &changes);
-            if !changed.is_empty() {
-                let chunks = u32::try_from(changed.len()).expect("chunk indexes are 32 bits");
-                self.log_stale(at, branch, id, chunks, ChangeCause::Reported);
-                self.record_change(Change::Chunks(branch, changed));
-            }
-        }
-        self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveRolledBack { drive: id, node: self.node_name(node), stale, last });
     }
 
     /// Logs the return of a drive that was down `since` then, unless more of its slices are still down.

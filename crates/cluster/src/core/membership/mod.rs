@@ -2,6 +2,7 @@
 
 mod calls;
 mod corruption;
+mod demotion;
 mod drive_move;
 pub(super) mod drives;
 pub mod flapping;

@@ -1,6 +1,7 @@
 //! Tests of nodes and drives.
 
 mod corruption;
+mod demotion_costs;
 mod drive_usage;
 mod flapping;
 pub(crate) mod maintenance;
