@@ -6,7 +6,6 @@
 
 #![expect(clippy::disallowed_types, reason = "a depot holds only free memory, and no state")]
 
-use std::any::Any;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
@@ -71,19 +70,6 @@ impl<B> Depot<B> {
         let mut buffers = self.buffers.lock().unwrap_or_else(PoisonError::into_inner);
         action(&mut buffers);
         self.len.store(buffers.len(), Relaxed);
-    }
-}
-
-impl<B: Send + 'static> Depot<B> {
-    /// Returns the process's depot for this type.
-    pub fn of_type() -> &'static Depot<B> {
-        static ALL: Mutex<Vec<&(dyn Any + Send + Sync)>> = Mutex::new(Vec::new());
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
-        all.iter().find_map(|depot| depot.downcast_ref()).unwrap_or_else(|| {
-            let depot: &Depot<B> = Box::leak(Box::new(Depot::new()));
-            all.push(depot);
-            depot
-        })
     }
 }
 

@@ -19,7 +19,7 @@
 //! - [`protobuf`] lets these types be fields of metad's rows and commands.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
 //! - [`work`] counts the work of the state machines, for the tests that bound it.
-//! - [`payload`], [`pooled`], [`depot`], [`time`], [`collections`] and [`text`] are utilities.
+//! - [`payload`], [`depot`], [`time`], [`collections`] and [`text`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
 #![forbid(unsafe_code)]
@@ -36,7 +36,6 @@ pub mod keys;
 pub mod limits;
 pub mod names;
 pub mod payload;
-pub mod pooled;
 pub mod protobuf;
 pub mod purpose;
 pub mod qos;
@@ -57,7 +56,6 @@ pub use configuration::{Configuration, Member, MemberState, ReplicaLocation};
 pub use generations::Generations;
 pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};
-pub use pooled::{List, Pooled};
 pub use protobuf::{SortedMap, SortedSet};
 pub use purpose::ReaderPurpose;
 pub use record::{Record, RecordKind};

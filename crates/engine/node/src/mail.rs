@@ -4,14 +4,14 @@
 
 use proto::control::SessionStatus;
 use proto::control::health::StallCause;
-use proto::{BranchId, DriveId, Epoch, List, NodeId, Time, VolumeId};
+use proto::{BranchId, DriveId, Epoch, NodeId, Time, VolumeId};
 use volume::Session;
 
 /// The messages from one shard to another that one event loop iteration has produced.
 #[derive(Clone, Debug)]
 pub struct Mail {
     pub(crate) from: u8,
-    pub(crate) messages: List<Message>,
+    pub(crate) messages: Vec<Message>,
 }
 
 /// Identifies a session. A message for a session that has ended is dropped.
@@ -60,7 +60,7 @@ pub(crate) struct Report {
 
 /// A copy of the leases that the owner holds for one session: each drive with its expiry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct LeaseTable(pub List<((NodeId, DriveId), Time)>);
+pub(crate) struct LeaseTable(pub Vec<((NodeId, DriveId), Time)>);
 
 impl volume::Leases for LeaseTable {
     fn until(&self, node: NodeId, drive: DriveId, _: BranchId) -> Time {

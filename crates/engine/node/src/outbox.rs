@@ -14,7 +14,7 @@ use crate::mail::{Mail, Message};
 use crate::replica::DriveIndex;
 use proto::message::ReplyFrame;
 use proto::work::Unit;
-use proto::{BranchId, List, NodeId};
+use proto::{BranchId, NodeId};
 use std::collections::VecDeque;
 use store::Source;
 use volume::ReaderEvent;
@@ -46,7 +46,7 @@ pub(crate) struct Outbox {
     /// which keeps the pass off the hot path.
     pub needs_maintenance: bool,
     /// The messages for each sibling, which wait for the end of the iteration.
-    mail: Vec<(u8, List<Message>)>,
+    mail: Vec<(u8, Vec<Message>)>,
 }
 
 impl Outbox {
@@ -62,7 +62,7 @@ impl Outbox {
     /// Queues a message for the shard with the index `to`.
     pub fn post(&mut self, to: u8, message: Message) {
         let position = self.mail.iter().position(|(shard, _)| *shard == to).unwrap_or_else(|| {
-            self.mail.push((to, List::new()));
+            self.mail.push((to, Vec::new()));
             self.mail.len() - 1
         });
         self.mail[position].1.push(message);

@@ -16,7 +16,7 @@ use crate::write::op::ReplyTo;
 use proto::Payload;
 use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame};
-use proto::{BranchId, DriveId, List, Map, Refusal, Set, Time, Version};
+use proto::{BranchId, DriveId, Map, Refusal, Set, Time, Version};
 use std::collections::VecDeque;
 
 /// The purpose of an I/O in flight, which determines the part that handles its completion.
@@ -167,7 +167,7 @@ impl Context {
         while let Some((page, first)) = blocks.next() {
             let layout = &self.disk().layout;
             let offset = layout.data(page);
-            let mut pieces = List::from([first]);
+            let mut pieces = Vec::from([first]);
             while let Some((_, next)) =
                 blocks.next_if(|(page, _)| layout.data(*page) == offset + (pieces.len() * BLOCK) as u64)
             {

@@ -5,8 +5,8 @@ use proto::control::damage::DamageQuery;
 use proto::message::{DriveOwner, ReplyFrame, RequestFrame, Run};
 use proto::record::Checksum;
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, List, LogIndex, MountId, Payload, Pooled,
-    Refusal, RetentionList, Span, Version,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, LogIndex, MountId, Payload, Refusal,
+    RetentionList, Span, Version,
 };
 use std::num::NonZeroU64;
 
@@ -34,7 +34,7 @@ pub enum IoOp {
         /// Byte offset on the drive.
         offset: u64,
         /// The buffers to write, in order.
-        pieces: List<Payload>,
+        pieces: Vec<Payload>,
         /// Force unit access: this write must be durable when it completes. Other writes are not affected.
         fua: bool,
     },
@@ -108,7 +108,7 @@ pub enum Event {
         /// The connection to respond on.
         source: Source,
         /// The request, with its token and scope.
-        frame: Pooled<RequestFrame>,
+        frame: Box<RequestFrame>,
     },
     /// Stores an extent that a resync target fetched from its source. The result is [`Effect::FetchApplied`].
     ///
@@ -204,9 +204,9 @@ pub struct FetchedExtent {
     /// The blocks to store, as one bit each. The others stay as they are.
     pub blocks: u16,
     /// The states from the first of `blocks` to the last, as runs. An `Absent` block is removed from the target.
-    pub runs: List<Run>,
+    pub runs: Vec<Run>,
     /// Checksums of the `Data` blocks in order, followed by the expected checksums of the `Bad` blocks.
-    pub checksums: List<Checksum>,
+    pub checksums: Vec<Checksum>,
     /// The bytes of the `Data` blocks, in order.
     pub payload: Payload,
 }

@@ -11,7 +11,7 @@
 use crate::format::layout::{HEADER_PAGES_MAX, Layout, Pages};
 use crate::ids::ReplicaIndex;
 use crate::write::op::Op;
-use proto::{BlockRange, Generation, List, Time};
+use proto::{BlockRange, Generation, Time};
 use std::collections::VecDeque;
 
 /// Maximum batches that are sealed but not applied. A higher limit would produce smaller batches.
@@ -33,9 +33,9 @@ pub struct JournalPoint {
 pub struct Batch {
     /// When its writes were handed to the drive.
     pub submitted_at: Time,
-    pub ops: List<Op>,
+    pub ops: Vec<Op>,
     /// The pages of the operations' data, in order.
-    pub payload: List<Pages>,
+    pub payload: Vec<Pages>,
     pub writes_in_flight: usize,
     pub end: JournalPoint,
 }

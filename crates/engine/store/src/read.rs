@@ -21,7 +21,7 @@ use crate::write::op::ReplyTo;
 use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
-use proto::{BlockRange, Generation, List, PageBuf, Payload, Refusal, Version};
+use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
 use slab::Slab;
 use std::ops::Range;
 
@@ -188,9 +188,9 @@ pub(crate) struct ReadJob {
     purpose: Purpose,
     /// The index within the chunk of the first block. Internal reads start at an extent boundary and use 0.
     first: u32,
-    blocks: List<ResolvedBlock>,
+    blocks: Vec<ResolvedBlock>,
     /// The ranges of `blocks` that are adjacent on the drive. Each is read by one I/O.
-    segments: List<Range<usize>>,
+    segments: Vec<Range<usize>>,
     /// The number of I/Os and checksum pages that the job waits for.
     in_flight: usize,
     /// The buffer of the only I/O. If all its blocks are intact, it can be sent without copying.
@@ -202,7 +202,7 @@ pub(crate) struct ReadJob {
 pub(crate) struct Reader {
     jobs: Slab<ReadJob>,
     /// Each checksum page that is being loaded, with each job that waits for it.
-    waiting: Map<u32, List<usize>>,
+    waiting: Map<u32, Vec<usize>>,
 }
 
 impl Reader {
@@ -260,7 +260,7 @@ impl Reader {
         cx: &mut Context,
         reporter: &mut BadBlockReporter,
         page: u32,
-    ) -> List<ReadJob> {
+    ) -> Vec<ReadJob> {
         let keys = self.waiting.remove(&page).unwrap_or_default();
         let resume = |key| {
             self.jobs[key].in_flight -= 1;
@@ -328,8 +328,8 @@ impl Reader {
 }
 
 impl ReadJob {
-    pub fn new(purpose: Purpose, first: u32, blocks: List<ResolvedBlock>) -> ReadJob {
-        ReadJob { purpose, first, blocks, segments: List::new(), in_flight: 0, single_buffer: None }
+    pub fn new(purpose: Purpose, first: u32, blocks: Vec<ResolvedBlock>) -> ReadJob {
+        ReadJob { purpose, first, blocks, segments: Vec::new(), in_flight: 0, single_buffer: None }
     }
 
     /// Validates a `Read` or `Verify` request and resolves its blocks.
@@ -402,7 +402,7 @@ impl ReadJob {
 
     /// Builds the response to a `Read`. Only runs of absent blocks may cross an extent boundary.
     pub fn read_reply(&self, resync: bool) -> Reply {
-        let mut runs: List<Run> = List::new();
+        let mut runs: Vec<Run> = Vec::new();
         for (index, &ResolvedBlock { state, version, generation, .. }) in (self.first..).zip(&self.blocks) {
             let may_extend = !index.is_multiple_of(BLOCKS_PER_EXTENT) || state == BlockState::Absent;
             match runs.last_mut() {
@@ -418,7 +418,7 @@ impl ReadJob {
         let checksums_of = |state| {
             self.blocks.iter().filter(move |block| block.state == state).filter_map(|block| block.checksum)
         };
-        let mut checksums: List<Checksum> = checksums_of(BlockState::Data).collect();
+        let mut checksums: Vec<Checksum> = checksums_of(BlockState::Data).collect();
         let payload = self.payload(checksums.len());
         if resync {
             checksums.extend(checksums_of(BlockState::Bad));

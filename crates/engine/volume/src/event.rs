@@ -5,7 +5,7 @@ use proto::control::{JobAssignment, MetaRequest, MetaResponse};
 use proto::message::{DriveHello, Reply, ReplyFrame, RequestFrame};
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, ConnectionNumber, DriveId, Epoch, Generation, Geometry,
-    NodeId, Pooled, ProcessNumber, Span, Ticket, Time,
+    NodeId, ProcessNumber, Span, Ticket, Time,
 };
 use std::collections::BTreeSet;
 
@@ -179,7 +179,7 @@ pub enum Effect {
         /// The receiver.
         node: NodeId,
         /// The request.
-        frame: Pooled<RequestFrame>,
+        frame: Box<RequestFrame>,
     },
     /// Completes a guest request.
     Complete {

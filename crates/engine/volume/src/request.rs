@@ -1,7 +1,7 @@
 //! Guest requests and their results.
 
 use proto::message::Run;
-use proto::{DriveId, Generation, List, Payload, Ticket};
+use proto::{DriveId, Generation, Payload, Ticket};
 
 /// The data of a guest's write.
 #[derive(Clone, Debug)]
@@ -146,7 +146,7 @@ pub enum GuestReply {
     /// drive had none. A discard is only a hint, so the guest sees success.
     PartlyDiscarded,
     /// The data, in order.
-    Read(List<ReadPiece>),
+    Read(Vec<ReadPiece>),
     /// The status of consecutive runs of blocks, beginning with the block that contains the request's offset.
     Map(Vec<Run>),
     /// The result of a comparison of the replicas.

@@ -4,7 +4,6 @@
 //! takes the queue's lock only after such a wakeup, so guest I/O touches it only if it involves another shard.
 
 use crate::sys;
-use proto::List;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -63,11 +62,11 @@ impl<T> Mailbox<T> {
 
     /// Removes and returns all queued messages. Call it after every wakeup of the eventfd.
     #[must_use]
-    pub fn take(&self) -> List<T>
+    pub fn take(&self) -> Vec<T>
     where
         T: Send,
     {
-        let mut messages = List::new();
+        let mut messages = Vec::new();
         // The queue continues with the list's pooled memory.
         std::mem::swap::<Vec<T>>(
             &mut messages,

@@ -10,7 +10,7 @@
 use super::group::Group;
 use crate::to_shard::ToShard;
 use node::{Event, LinkId};
-use proto::{Frames, List, Map, NodeId};
+use proto::{Frames, Map, NodeId};
 
 /// The bits that mark the accepting end of a link between shards. An incoming TCP link has only the top one.
 const ACCEPTED: u64 = 0b11 << 62;
@@ -26,7 +26,7 @@ pub struct Message {
 
 enum Content {
     Connect(Peer),
-    Frames { frames: Frames, returned: List<Frames> },
+    Frames { frames: Frames, returned: Vec<Frames> },
     Close,
 }
 
@@ -35,7 +35,7 @@ struct Peer {
     shard: u8,
     link: LinkId,
     /// The frames from that end that have been processed.
-    processed: List<Frames>,
+    processed: Vec<Frames>,
 }
 
 /// The input for the state machine that results from a [`Message`].
@@ -45,7 +45,7 @@ pub(super) enum Input {
     Frames {
         link: LinkId,
         frames: Frames,
-        returned: List<Frames>,
+        returned: Vec<Frames>,
     },
 }
 
@@ -71,8 +71,8 @@ impl Siblings {
     pub fn dial(&mut self, link: LinkId, shard: u8) -> Event {
         assert_eq!(link.0 >> SHARD_SHIFT, 0, "the state machine counts its links from zero");
         let accepted = LinkId(ACCEPTED | u64::from(self.index) << SHARD_SHIFT | link.0);
-        let peer = Peer { shard, link: accepted, processed: List::new() };
-        post(&self.shards, &peer, Content::Connect(Peer { shard: self.index, link, processed: List::new() }));
+        let peer = Peer { shard, link: accepted, processed: Vec::new() };
+        post(&self.shards, &peer, Content::Connect(Peer { shard: self.index, link, processed: Vec::new() }));
         self.links.insert(link, peer);
         Event::Dialled { link }
     }

@@ -20,7 +20,6 @@ use crate::payload::{PageBuf, Payload};
 use crate::record::{Checksum, RECORD_BYTES, Record};
 use crate::refusal::Refusal;
 use crate::units::BlockRange;
-use crate::{List, Pooled};
 use serde::de::DeserializeOwned;
 use zerocopy::FromBytes;
 
@@ -36,7 +35,7 @@ pub enum Message {
     /// The peer has received everything up to the oldest mark that had no receipt.
     Receipt,
     /// A request from a node that runs sessions.
-    Request(Pooled<RequestFrame>),
+    Request(Box<RequestFrame>),
     /// A reply from a node that stores replicas.
     Reply(ReplyFrame),
 }
@@ -374,9 +373,9 @@ fn read_done(
         (u32::from_le_bytes(*count) as usize).checked_mul(size_of::<RawRun>()).ok_or(malformed)?;
     let (runs, sums) = rest.split_at_checked(runs_bytes).ok_or(malformed)?;
     let runs = <[RawRun]>::ref_from_bytes(runs).map_err(|_| malformed)?;
-    let runs: List<_> = runs.iter().map(|r| r.get()).collect::<Option<_>>().ok_or(malformed)?;
+    let runs: Vec<_> = runs.iter().map(|r| r.get()).collect::<Option<_>>().ok_or(malformed)?;
     let sums = <[zerocopy::little_endian::U32]>::ref_from_bytes(sums).map_err(|_| malformed)?;
-    let checksums: List<Checksum> = sums.iter().map(|s| Checksum(s.get())).collect();
+    let checksums: Vec<Checksum> = sums.iter().map(|s| Checksum(s.get())).collect();
     let count_blocks =
         |state| runs.iter().filter(|r| r.state == state).map(|r| u64::from(r.count)).sum::<u64>();
     let data = count_blocks(BlockState::Data);

@@ -1,7 +1,6 @@
 //! The output of a connection: encoded frames that refer to their large payloads instead of containing them.
 
 use super::frame;
-use crate::List;
 use crate::message::{ReplyFrame, RequestFrame};
 use crate::payload::Payload;
 
@@ -14,7 +13,7 @@ pub struct Frames {
     /// Everything but the shared payloads.
     bytes: Vec<u8>,
     /// The shared payloads in order, each with the number of `bytes` that precede it.
-    shared: List<(usize, Payload)>,
+    shared: Vec<(usize, Payload)>,
     shared_len: usize,
 }
 
@@ -105,8 +104,7 @@ mod tests {
         let mut expected = Vec::new();
         for (fill, blocks) in (1..).zip([16, 1, 0, 4, 256, 3]) {
             let payload = Payload::copy_of(&vec![fill; blocks * BLOCK]);
-            let reply =
-                Reply::ReadDone { runs: List::new(), checksums: vec![Checksum(7); blocks].into(), payload };
+            let reply = Reply::ReadDone { runs: Vec::new(), checksums: vec![Checksum(7); blocks], payload };
             let reply = ReplyFrame { token: 1, branch: BranchId(2), drive: DriveId(3), reply };
             frames.push_reply(&reply);
             frame::encode_reply(&mut expected, &reply);

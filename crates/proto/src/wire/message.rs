@@ -7,7 +7,6 @@
 //! The [`frame`](crate::frame) module encodes these types, and `docs/internals/protocol.md` specifies the
 //! encoding. Most are encoded by position, so fields and variants must never be reordered.
 
-use crate::List;
 use crate::configuration::{Configuration, ReplicaLocation};
 use crate::generations::Generations;
 use crate::ids::{
@@ -524,7 +523,7 @@ pub struct ViewUsage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     /// Acknowledges writes, in the order in which they completed.
-    Acks(List<Ack>),
+    Acks(Vec<Ack>),
     /// A request was not carried out.
     Refused {
         /// The reason.
@@ -582,10 +581,10 @@ pub enum Reply {
     /// The result of a read.
     ReadDone {
         /// The states of the requested blocks, in order.
-        runs: List<Run>,
+        runs: Vec<Run>,
         /// The checksum of each block in the payload. A reply to a resync target continues with the expected
         /// checksum of each bad block.
-        checksums: List<Checksum>,
+        checksums: Vec<Checksum>,
         /// The blocks of the data runs.
         payload: Payload,
     },

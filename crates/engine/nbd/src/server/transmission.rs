@@ -17,7 +17,7 @@ use crate::output::Output;
 use crate::wire::{Errno, Mode};
 use proto::limits::{BLOCK, EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::message::Run;
-use proto::{List, Map, PageBuf};
+use proto::{Map, PageBuf};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -95,7 +95,7 @@ pub(crate) struct Transmission {
     /// Whether the intake of new requests is paused.
     paused: bool,
     /// Scratch space for the pieces of a read, reused to avoid allocations.
-    pieces: List<ReadPiece>,
+    pieces: Vec<ReadPiece>,
 }
 
 impl Transmission {
@@ -110,7 +110,7 @@ impl Transmission {
             next: 0,
             in_flight: 0,
             paused: false,
-            pieces: List::new(),
+            pieces: Vec::new(),
         }
     }
     /// A new request is read only within the limits. A payload is always read, because its memory is already

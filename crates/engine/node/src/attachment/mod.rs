@@ -63,7 +63,7 @@ use keys::Keys;
 use migration::EpochCheck;
 use proto::control::{Attached, SessionKind, VolumeRef};
 use proto::limits::{IDLE_CLOSE_DELAY, IDLE_CLOSE_DELAY_MAX};
-use proto::{BranchId, Epoch, ExportId, List, Map, Span, Time};
+use proto::{BranchId, Epoch, ExportId, Map, Span, Time};
 use remote::Remote;
 use requests::Requests;
 use session::{LocalReader, LocalSession};
@@ -201,7 +201,7 @@ impl Attachments {
         self.all.is_empty()
     }
 
-    fn ids(&self) -> List<AttachmentId> {
+    fn ids(&self) -> Vec<AttachmentId> {
         self.all.keys().copied().collect()
     }
 

@@ -14,8 +14,7 @@ use proto::limits::{BLOCK, FRAME_PAYLOAD_MAX};
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};
 use proto::record::Checksum;
 use proto::{
-    BranchId, ClusterId, Epoch, Generation, List, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time,
-    Version,
+    BranchId, ClusterId, Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version,
 };
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestOp, GuestReply, Keyring, ReadPiece};
@@ -63,7 +62,7 @@ enum Purpose {
 #[derive(Debug, Default)]
 struct Read {
     /// The data received so far. A large read takes several requests.
-    received: List<ReadPiece>,
+    received: Vec<ReadPiece>,
     /// When the holder first refused the read as invalid.
     invalid_since: Option<Time>,
 }

@@ -29,7 +29,7 @@ use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
 use proto::limits::READER_EPOCH;
 use proto::message::{RequestFrame, ResyncAttempt};
-use proto::{BranchId, DriveId, ExportId, NodeId, Pooled, RequestId, Span, Time};
+use proto::{BranchId, DriveId, ExportId, NodeId, RequestId, Span, Time};
 use shutdown::Shutdown;
 use store::{Source, Store};
 use volume::{ReaderEffect, ReaderEvent, Session};
@@ -391,7 +391,7 @@ impl Node {
         source: Source,
         instance: Instance,
         node: NodeId,
-        mut frame: Pooled<RequestFrame>,
+        mut frame: Box<RequestFrame>,
     ) {
         frame.token = instance.wire_token(frame.token);
         if self.fair_share.observe(now, Origin::Local(instance), &frame) {

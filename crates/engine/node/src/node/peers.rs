@@ -217,7 +217,7 @@ impl Node {
             Reply::Acks(acks) => {
                 for acks in acks.chunk_by(|a, b| a.branch == b.branch) {
                     let branch = acks[0].branch;
-                    let reply = Reply::Acks(acks.iter().copied().collect());
+                    let reply = Reply::Acks(acks.to_vec());
                     let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply };
                     let event = volume::Event::Reply { node, frame };
                     self.attachments.send_to_branch(&mut self.outbox, branch, event);

@@ -10,12 +10,12 @@ use crate::outbox::Task;
 use crate::peer::{Endpoint, Endpoints, Fence, Origin};
 use crate::replica::{DriveIndex, ResyncOutput};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, DriveId, NodeId, Pooled, Refusal, Time, Version};
+use proto::{BranchId, DriveId, NodeId, Refusal, Time, Version};
 use store::Source;
 
 impl Node {
     /// Handles a request that `node` has sent through `source`.
-    pub(super) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: Pooled<RequestFrame>) {
+    pub(super) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: Box<RequestFrame>) {
         self.outbox.needs_maintenance |= !is_routine(&frame.request);
         let token = frame.token;
         let scope = frame.scope;
@@ -89,7 +89,7 @@ impl Node {
     }
 
     /// Serves a guest's read or write. A session behind a link is asked to slow down if it is crowding out others.
-    fn serve_guest_io(&mut self, now: Time, source: Source, node: NodeId, frame: Pooled<RequestFrame>) {
+    fn serve_guest_io(&mut self, now: Time, source: Source, node: NodeId, frame: Box<RequestFrame>) {
         self.resyncs.on_guest_io(now);
         let is_sibling =
             || self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)));
@@ -109,7 +109,7 @@ impl Node {
         }
     }
 
-    fn submit_to_store(&mut self, now: Time, source: Source, frame: Pooled<RequestFrame>) {
+    fn submit_to_store(&mut self, now: Time, source: Source, frame: Box<RequestFrame>) {
         match self.drives.admit(&frame) {
             Ok(drive) => {
                 // Like a fence, these requests store the session's epoch, which entitles it to a lease.
@@ -126,7 +126,7 @@ impl Node {
     }
 
     /// Submits a request that can store a new epoch, and has the drive record that `holder` runs the session.
-    fn submit_with_holder(&mut self, now: Time, source: Source, holder: NodeId, frame: Pooled<RequestFrame>) {
+    fn submit_with_holder(&mut self, now: Time, source: Source, holder: NodeId, frame: Box<RequestFrame>) {
         let fence = self.drives.admit(&frame).ok().and_then(|drive| drive.holder_fence(holder, &frame));
         self.submit_to_store(now, source, frame);
         if let Some(fence) = fence {
@@ -137,7 +137,7 @@ impl Node {
 
     /// Revokes the leases of older sessions and holds the fence until they have ended. See
     /// `docs/internals/consistency.md#session-recovery`.
-    fn on_fence(&mut self, now: Time, source: Source, holder: NodeId, frame: Pooled<RequestFrame>) {
+    fn on_fence(&mut self, now: Time, source: Source, holder: NodeId, frame: Box<RequestFrame>) {
         let Scope { branch, epoch, .. } = frame.scope;
         let stored = match self.drives.admit(&frame) {
             Ok(_) if self.leases.is_outdated(branch, epoch) => Err(Refusal::OldEpoch),

@@ -21,7 +21,7 @@ use proto::deframer::Deframer;
 use proto::frame;
 use proto::handshake::Negotiated;
 use proto::message::{Ack, Reply, ReplyFrame, Request, RequestFrame};
-use proto::{BranchId, ConnectionNumber, DriveId, Frames, List, NodeId, Pooled, Span, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, Frames, NodeId, Span, Time};
 use store::Source;
 
 /// The side of the connection that this node is on.
@@ -70,7 +70,7 @@ pub(super) struct Link {
     /// Used on incoming links.
     pub reads: ReadQueue,
     out: Frames,
-    acks: List<Ack>,
+    acks: Vec<Ack>,
     /// The drive that sent the batched `acks`.
     acks_drive: DriveId,
 }
@@ -92,7 +92,7 @@ impl Link {
             requests: RequestQueue::default(),
             reads: ReadQueue::default(),
             out: Frames::default(),
-            acks: List::new(),
+            acks: Vec::new(),
             acks_drive: DriveId(0),
         }
     }
@@ -156,7 +156,7 @@ impl Link {
     }
 
     /// Sends or queues a request. Here and below, `share` is the link's share of the node's window in bytes.
-    pub fn request(&mut self, now: Time, share: usize, frame: Pooled<RequestFrame>) {
+    pub fn request(&mut self, now: Time, share: usize, frame: Box<RequestFrame>) {
         if matches!(frame.request, Request::Read { .. } | Request::Write { .. } | Request::Flush) {
             self.probe.on_io(now);
         }
@@ -302,7 +302,7 @@ mod tests {
         let checksums = vec![Checksum::default(); 256];
         let payload = PageBuf::zeroed(256).freeze();
         let data = ReplyFrame {
-            reply: Reply::ReadDone { runs: List::new(), checksums: checksums.into(), payload },
+            reply: Reply::ReadDone { runs: Vec::new(), checksums: checksums, payload },
             ..ack(5, 0)
         };
         for frame in [data.clone(), data.clone(), data, ack(5, 1)] {

@@ -28,9 +28,7 @@ use proto::frame::{self, FrameError};
 use proto::handshake::{Identity, Negotiated};
 use proto::limits::RECONNECT_GRACE;
 use proto::message::{DriveHello, Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{
-    BranchId, ConnectionNumber, DriveId, List, Map, NodeId, Pooled, ProcessNumber, Refusal, Span, Time,
-};
+use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Refusal, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 
@@ -96,7 +94,7 @@ pub(crate) struct ClosedLink {
 /// The meaning of a message received on a link.
 pub(crate) enum Incoming {
     /// A request on an incoming link.
-    Request { source: Source, peer: NodeId, frame: Pooled<RequestFrame> },
+    Request { source: Source, peer: NodeId, frame: Box<RequestFrame> },
     /// A reply on an outgoing link.
     Reply { peer: NodeId, frame: ReplyFrame },
     /// A receipt on an outgoing link. The caller must call `send_queued_request`. `delay` is set if the link's
@@ -339,14 +337,14 @@ impl Links {
 
     /// Queues a request to the shard of `node` that handles it. Returns `false`, and drops the request, if the node is
     /// not connected.
-    pub fn request(&mut self, now: Time, node: NodeId, frame: Pooled<RequestFrame>) -> bool {
+    pub fn request(&mut self, now: Time, node: NodeId, frame: Box<RequestFrame>) -> bool {
         let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_for(&frame)) else { return false };
         self.update(id, |link, share| link.request(now, share, frame));
         true
     }
 
     /// Queues a request to one shard of `node`, or drops it if the node is not connected.
-    pub fn request_shard(&mut self, now: Time, node: NodeId, shard: u8, frame: Pooled<RequestFrame>) {
+    pub fn request_shard(&mut self, now: Time, node: NodeId, shard: u8, frame: Box<RequestFrame>) {
         if let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_to(shard)) {
             self.update(id, |link, share| link.request(now, share, frame));
         }
@@ -372,7 +370,7 @@ impl Links {
     }
 
     /// Takes a read that was held back and may be served now, with its source and its sender.
-    pub fn release_read(&mut self, now: Time) -> Option<(Source, NodeId, Pooled<RequestFrame>)> {
+    pub fn release_read(&mut self, now: Time) -> Option<(Source, NodeId, Box<RequestFrame>)> {
         self.holding.retain(|id| self.links.get(id).is_some_and(|link| link.reads.has_held()));
         self.holding.iter().find_map(|id| {
             let link = self.links.get_mut(id)?;
@@ -431,7 +429,7 @@ impl Links {
 
     /// Dials the peers whose backoff has expired and pings idle links. Returns the links that have timed out,
     /// which the caller must close.
-    pub fn maintain(&mut self, now: Time, out: &mut VecDeque<Effect>) -> List<LinkId> {
+    pub fn maintain(&mut self, now: Time, out: &mut VecDeque<Effect>) -> Vec<LinkId> {
         let due = self.undialled().filter(|(_, peer)| peer.dial_at <= now);
         for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.dial(now, node, out);
@@ -570,7 +568,7 @@ impl Links {
         Ok(())
     }
     /// Returns the incoming links whose `Hello` has not been answered yet.
-    pub fn pending_handshakes(&self) -> List<LinkId> {
+    pub fn pending_handshakes(&self) -> Vec<LinkId> {
         self.matching(|link| matches!(link.phase, Phase::AwaitingDrives(_)))
     }
     /// Returns `false` if the same shard, or a newer process, has since sent a `Hello` on a newer connection.
@@ -686,15 +684,15 @@ impl Links {
         Some(link)
     }
     /// Returns the ids of all links.
-    pub fn all(&self) -> List<LinkId> {
+    pub fn all(&self) -> Vec<LinkId> {
         self.matching(|_| true)
     }
     /// Returns the ids of the established incoming links.
-    pub fn incoming(&self) -> List<LinkId> {
+    pub fn incoming(&self) -> Vec<LinkId> {
         self.matching(|link| link.is_up() && link.source.is_some())
     }
-    fn matching(&self, filter: impl Fn(&Link) -> bool) -> List<LinkId> {
-        let mut ids: List<LinkId> =
+    fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
+        let mut ids: Vec<LinkId> =
             self.links.values().filter(|link| filter(link)).map(|link| link.id).collect();
         ids.sort_unstable();
         ids

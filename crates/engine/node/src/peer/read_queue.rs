@@ -10,7 +10,7 @@
 
 use proto::limits::{BLOCK, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
-use proto::{BranchId, DriveId, Map, Pooled, Span, Time};
+use proto::{BranchId, DriveId, Map, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A read starts only while the waiting data and the reads in its drive's store add up to fewer bytes than this.
@@ -24,7 +24,7 @@ const _: () = assert!(3 * NOTIFY_INTERVAL.0 < RESPONSE_TIMEOUT.0);
 
 /// The held reads of one branch on one drive.
 struct Flow {
-    requests: VecDeque<Pooled<RequestFrame>>,
+    requests: VecDeque<Box<RequestFrame>>,
     /// The value of `ReadQueue::clock` at which the first request is due.
     due: usize,
 }
@@ -75,7 +75,7 @@ impl ReadQueue {
     }
 
     /// Takes a new read request. Returns it if it may be served now, and holds it otherwise.
-    pub fn admit(&mut self, now: Time, frame: Pooled<RequestFrame>) -> Option<Pooled<RequestFrame>> {
+    pub fn admit(&mut self, now: Time, frame: Box<RequestFrame>) -> Option<Box<RequestFrame>> {
         if self.held == 0 && self.may_start(frame.scope.drive) {
             self.start(now, &frame);
             return Some(frame);
@@ -89,7 +89,7 @@ impl ReadQueue {
     }
 
     /// Takes the next held read that may be served.
-    pub fn release(&mut self, now: Time) -> Option<Pooled<RequestFrame>> {
+    pub fn release(&mut self, now: Time) -> Option<Box<RequestFrame>> {
         let ready = self.flows.iter().filter(|((_, drive), _)| self.may_start(*drive));
         let key = *ready.min_by_key(|(_, flow)| flow.due)?.0;
         let flow = self.flows.get_mut(&key)?;
@@ -219,7 +219,7 @@ mod tests {
             let runs = vec![];
             let checksums = vec![];
             let payload = PageBuf::zeroed(MIB_BLOCKS as usize).freeze();
-            let reply = Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload };
+            let reply = Reply::ReadDone { runs: runs, checksums: checksums, payload };
             queue.finish(T0, token);
             queue.push_reply(T0, ReplyFrame { token, branch: BranchId(1), drive: DriveId(1), reply });
         }

@@ -6,13 +6,13 @@
 
 use proto::limits::{EXTENT, FRAME_HEADER};
 use proto::message::{Request, RequestFrame};
-use proto::{BranchId, Map, Pooled, Time};
+use proto::{BranchId, Map, Time};
 use std::collections::VecDeque;
 
 #[derive(Default)]
 pub(super) struct RequestQueue {
     /// Each request with the time of its arrival.
-    frames: VecDeque<(Time, Pooled<RequestFrame>)>,
+    frames: VecDeque<(Time, Box<RequestFrame>)>,
     /// The queued bytes of each branch that has any.
     bytes: Map<BranchId, usize>,
 }
@@ -35,13 +35,13 @@ impl RequestQueue {
         self.bytes.get(&branch).is_none_or(|&bytes| bytes < EXTENT)
     }
 
-    pub fn push(&mut self, now: Time, frame: Pooled<RequestFrame>) {
+    pub fn push(&mut self, now: Time, frame: Box<RequestFrame>) {
         *self.bytes.entry(frame.scope.branch).or_default() += size_of_frame(&frame);
         self.frames.push_back((now, frame));
     }
 
     /// Takes the oldest request, with the time of its arrival.
-    pub fn pop(&mut self) -> Option<(Time, Pooled<RequestFrame>)> {
+    pub fn pop(&mut self) -> Option<(Time, Box<RequestFrame>)> {
         let (queued_at, frame) = self.frames.pop_front()?;
         let bytes = self.bytes.get_mut(&frame.scope.branch).expect("the request was counted");
         *bytes -= size_of_frame(&frame);

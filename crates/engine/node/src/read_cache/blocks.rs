@@ -8,7 +8,7 @@ use proto::bugs::Bug;
 use proto::checksum::Checksum;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Reply, Run};
-use proto::{BlockRange, ClusterId, Generation, List, PageBuf, Payload, Version};
+use proto::{BlockRange, ClusterId, Generation, PageBuf, Payload, Version};
 use std::ops::Range;
 
 /// Begins the name of every shared entry.
@@ -186,8 +186,8 @@ impl Assembly {
 
     /// Returns the reply, or `None` if a block is missing. It has no versions, which readers of sealed views ignore.
     pub fn finish(mut self) -> Option<Reply> {
-        let mut runs = List::<Run>::new();
-        let mut checksums = List::new();
+        let mut runs = Vec::<Run>::new();
+        let mut checksums = Vec::new();
         for (position, collected) in self.states.into_iter().enumerate() {
             let (state, checksum) = collected?;
             match runs.last_mut() {

@@ -36,8 +36,8 @@ use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_SHIFT_MIN, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope, View};
 use proto::{
-    BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, Generation, Incarnation, Map, NodeId, Pooled,
-    Span, Time,
+    BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, Generation, Incarnation, Map, NodeId, Span,
+    Time,
 };
 use std::collections::VecDeque;
 
@@ -88,7 +88,7 @@ impl Origin {
 /// A read that the cache has taken.
 struct Read {
     origin: Origin,
-    frame: Pooled<RequestFrame>,
+    frame: Box<RequestFrame>,
     assembly: Assembly,
     /// The number of fetches that it waits for.
     outstanding: usize,
@@ -119,7 +119,7 @@ fn reply_to(request: &RequestFrame, reply: Reply) -> ReplyFrame {
 #[derive(Debug)]
 pub(crate) enum Output {
     /// A request to send. If there is no link, the node must call [`ReadCache::on_link_down`].
-    Request { node: NodeId, frame: Pooled<RequestFrame> },
+    Request { node: NodeId, frame: Box<RequestFrame> },
     /// A reply for a session or snapshot reader, on behalf of `node`.
     Reply { node: NodeId, frame: ReplyFrame },
     /// An access to the shared cache.
@@ -206,7 +206,7 @@ impl ReadCache {
     }
 
     /// Takes a read for the replica on `node`. Its token must be the one for the wire.
-    pub fn read(&mut self, now: Time, node: NodeId, frame: Pooled<RequestFrame>) {
+    pub fn read(&mut self, now: Time, node: NodeId, frame: Box<RequestFrame>) {
         let Some((generation, range)) = self.cacheable(&frame) else {
             return self.output.push_back(Output::Request { node, frame });
         };

@@ -35,7 +35,7 @@ fn replica_reply(range: BlockRange, bad: Option<u32>) -> Reply {
             bytes.extend(block);
         }
     }
-    Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload: Payload::copy_of(&bytes) }
+    Reply::ReadDone { runs: runs, checksums: checksums, payload: Payload::copy_of(&bytes) }
 }
 
 fn range_of(frame: &RequestFrame) -> BlockRange {
@@ -85,7 +85,7 @@ impl Bench {
     fn drain(&mut self) {
         while let Some(output) = self.cache.poll() {
             match output {
-                Output::Request { frame, .. } => self.sent.push(frame.into_inner()),
+                Output::Request { frame, .. } => self.sent.push(*frame),
                 Output::Effect(effect) => self.effects.push(effect),
                 Output::Reply { frame: ReplyFrame { reply: Reply::Queued, .. }, .. } => self.queued += 1,
                 Output::Reply { frame, .. } => {

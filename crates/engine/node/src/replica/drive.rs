@@ -16,7 +16,7 @@ use proto::control::{DriveStatus, MetaRefusal, MetaRequest, MetaResponse, Stored
 use proto::inventory::{BranchInventory, REPLICAS_MAX};
 use proto::limits::{BLOCK, MAP_BYTES_DEFAULT};
 use proto::message::{DriveHello, Request, RequestFrame, Scope};
-use proto::{BranchId, CommitIndex, DriveId, Epoch, List, NodeId, Pooled, Refusal, Span, Time, Watermarks};
+use proto::{BranchId, CommitIndex, DriveId, Epoch, NodeId, Refusal, Span, Time, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::{Failure, MountInfo};
 use store::layout::LayoutError;
@@ -140,7 +140,7 @@ impl Drive {
     }
 
     /// Returns the sources that receive the drive's broadcasts.
-    pub fn sources(&self) -> List<Source> {
+    pub fn sources(&self) -> Vec<Source> {
         self.sources.iter().copied().collect()
     }
 
@@ -308,7 +308,7 @@ impl Drive {
     }
 
     /// Queues an admitted request for the store.
-    pub fn submit(&mut self, outbox: &mut Outbox, source: Source, mut frame: Pooled<RequestFrame>) {
+    pub fn submit(&mut self, outbox: &mut Outbox, source: Source, mut frame: Box<RequestFrame>) {
         if frame.scope.epoch < self.restored_epoch {
             // The watermarks may refer to an in-sync set that the restored metad does not know. Without them, the
             // next session reconciles all of these writes.

@@ -40,8 +40,8 @@ use proto::message::{
 };
 use proto::record::Checksum;
 use proto::{
-    BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, List, NodeId, Payload, Refusal, Span,
-    Time, Version,
+    BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, NodeId, Payload, Refusal, Span, Time,
+    Version,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -477,8 +477,8 @@ impl Resyncs {
         &mut self,
         key: AttemptKey,
         fetch: Fetch,
-        runs: List<Run>,
-        checksums: List<Checksum>,
+        runs: Vec<Run>,
+        checksums: Vec<Checksum>,
         payload: Payload,
     ) {
         // Another source or a repair may supply the block. The session accepts the loss only after several

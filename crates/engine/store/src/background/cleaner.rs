@@ -28,7 +28,7 @@ use crate::table::{Allocation, Filter, TableEntry};
 use crate::write::intake::ExtentRange;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
-use proto::{List, Span, Time};
+use proto::{Span, Time};
 use slab::Slab;
 
 /// The layers examined per step, and the delay between steps that start no job.
@@ -86,7 +86,7 @@ struct Copying {
     layer: LayerId,
     target: Target,
     /// Each original with the page of its copy.
-    blocks: List<(LooseBlock, Page)>,
+    blocks: Vec<(LooseBlock, Page)>,
     /// The blocks that could not be read.
     failed: u16,
     writes_in_flight: usize,
@@ -301,7 +301,7 @@ impl Cleaner {
         let wants_home =
             is_dense || (self.needs.homes && usize::from(entry.loose) >= self.density_for_homes(disk));
 
-        let (target, originals): (_, List<LooseBlock>) = if layer.has_home() {
+        let (target, originals): (_, Vec<LooseBlock>) = if layer.has_home() {
             if !(self.needs.shadows || is_dense || vacates) {
                 return Examined::Skipped;
             }
@@ -310,7 +310,7 @@ impl Cleaner {
             // committed, and a read or another job uses it while it is pinned.
             let is_ready = |round| disk.is_committed(round) || Bug::SettleBeforeCheckpoint.fires();
             let pinned = disk.space.pinned_mask(layer.0);
-            let ready = List::from_iter(
+            let ready = Vec::from_iter(
                 loose()
                     .filter(|(loose, round)| is_ready(*round) && pinned >> loose.block & 1 == 0)
                     .map(|(loose, _)| loose),
@@ -371,8 +371,8 @@ impl Cleaner {
         );
 
         let disk = cx.disk_mut();
-        let mut job = Copying { layer, target, blocks: List::new(), failed: 0, writes_in_flight: 0 };
-        let mut resolved = List::from([ResolvedBlock::ABSENT; 16]);
+        let mut job = Copying { layer, target, blocks: Vec::new(), failed: 0, writes_in_flight: 0 };
+        let mut resolved = Vec::from([ResolvedBlock::ABSENT; 16]);
         for &original in originals {
             let copy = match target {
                 Target::Home(_) => Some(layer.page(original.block)),
@@ -409,7 +409,7 @@ impl Cleaner {
         let job = &mut self.jobs[key];
         assert_eq!(job.writes_in_flight, 0, "a second read would lose count of the job's writes");
 
-        let mut copies = List::new();
+        let mut copies = Vec::new();
         for (original, copy) in &job.blocks {
             match &read.blocks()[original.block as usize].bytes {
                 Some(bytes) => copies.push((*copy, bytes.clone())),

@@ -104,8 +104,7 @@ impl Scrubber {
         let count = blocks.iter().filter(|block| block.checksum.is_some() || block.page.is_some()).count();
         if count > 0 {
             self.bytes_read += (count * BLOCK) as u64;
-            self.in_flight =
-                reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks.into())).is_none();
+            self.in_flight = reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks)).is_none();
         }
         self.position == 0
     }

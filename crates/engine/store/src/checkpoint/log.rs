@@ -13,7 +13,7 @@ use crate::state::Disk;
 use crate::table::{Allocation, Filter, TableEntry};
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
-use proto::{DriveId, List, Payload};
+use proto::{DriveId, Payload};
 use std::collections::VecDeque;
 
 /// A log below this many pages (128 MiB) and a quarter of its capacity is short.
@@ -53,7 +53,7 @@ pub(crate) struct LogWriter {
     open: LogPoint,
     body: Vec<u8>,
     /// The pages of the open round, each with its location.
-    unwritten: List<(u32, Payload)>,
+    unwritten: Vec<(u32, Payload)>,
     sweep: u64,
     /// The bytes that the sweep has yet to append.
     debt: usize,
@@ -74,7 +74,7 @@ impl LogWriter {
             pages: pages.into(),
             open,
             body: Vec::new(),
-            unwritten: List::new(),
+            unwritten: Vec::new(),
             sweep: open.sweep,
             debt: 0,
             damaged,
@@ -274,7 +274,7 @@ impl Disk {
 
     /// Ends the round after [`Disk::log_step`] has returned [`Logged::Fully`]. Enters the log's bounds into
     /// the next superblock, and returns the pages to write before it.
-    pub(crate) fn cut_log(&mut self, next: &mut Superblock) -> List<(u32, Payload)> {
+    pub(crate) fn cut_log(&mut self, next: &mut Superblock) -> Vec<(u32, Payload)> {
         assert_eq!(self.unlogged_changes(), 0, "a change would be in neither the log nor the journal");
 
         // A page is written only once, so the sweep may as well fill the rest of the last one.

@@ -19,7 +19,7 @@ use crate::format::layout::{Layout, LayoutError};
 use crate::format::superblock::Superblock;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
-use proto::{List, Payload, Span, Time};
+use proto::{Payload, Span, Time};
 use std::collections::VecDeque;
 
 /// A checkpoint starts at most this long after the first change of its round.
@@ -70,8 +70,8 @@ pub(crate) struct Checkpointer {
     /// The copy of the superblock that is written first. At the mount, it was not the newest.
     first_copy: u8,
     /// The checksum pages that are still to be started, those that wait for a load, and the second copies of the others.
-    outdated: List<u32>,
-    loading: List<u32>,
+    outdated: Vec<u32>,
+    loading: Vec<u32>,
     second_copies: VecDeque<(u64, Payload)>,
     /// The superblock with all amendments so far.
     draft: Option<Superblock>,
@@ -281,7 +281,7 @@ impl Checkpointer {
         while self.pages_in_flight < PAGES_IN_FLIGHT
             && let Some((offset, first)) = self.queue.pop_front()
         {
-            let mut pieces = List::from([first]);
+            let mut pieces = Vec::from([first]);
             while pieces.len() < PAGES_PER_WRITE
                 && let Some((_, page)) =
                     self.queue.pop_front_if(|(at, _)| *at == offset + (pieces.len() * BLOCK) as u64)

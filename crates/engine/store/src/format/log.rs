@@ -10,7 +10,7 @@ use super::layout::{Layout, Page};
 use super::slot::{RECORD_SLOT, Slot};
 use super::states::{States, blocks_in};
 use proto::limits::BLOCK;
-use proto::{DriveId, Epoch, Generation, List, PageBuf, Payload, Version};
+use proto::{DriveId, Epoch, Generation, PageBuf, Payload, Version};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -61,7 +61,7 @@ pub struct LayerRecord {
     /// That row, if the checksum pages did not have it yet.
     pub row: Option<Row>,
     /// The data blocks that are not in the home, in ascending order.
-    pub loose: List<LooseBlock>,
+    pub loose: Vec<LooseBlock>,
 }
 
 /// A record of the table log.
@@ -159,7 +159,7 @@ fn decode_layer(bytes: &mut &[u8], layout: &Layout, has_home: bool, has_row: boo
     let states = States(states ^ States::ALL_DATA.0);
     let digest = if has_home { u64::from_le_bytes(take(bytes)?) } else { 0 };
     let row = if has_row { Some(take::<[[u8; 4]; 16]>(bytes)?.map(u32::from_le_bytes)) } else { None };
-    let mut loose = List::new();
+    let mut loose = Vec::new();
     for block in blocks_in(mask) {
         let (checksum, page): ([u8; 4], u64) = take(bytes)?;
         let page = match page.checked_sub(1) {
@@ -384,7 +384,7 @@ mod tests {
                     states: States(0),
                     digest: if has_home { digest(&row) } else { 0 },
                     row: (has_home && has_row).then_some(row),
-                    loose: List::new(),
+                    loose: Vec::new(),
                 };
                 for (block, (state, (is_loose, checksum), page)) in (0..).zip(blocks) {
                     layer.states.0 |= state << (2 * block);
@@ -446,7 +446,7 @@ mod tests {
                 states: States::ALL_DATA,
                 digest: 0,
                 row: None,
-                loose: List::from_iter([LooseBlock { block: 0, checksum: 1, page: None }]),
+                loose: Vec::from_iter([LooseBlock { block: 0, checksum: 1, page: None }]),
             };
             change(&mut number, &mut layer);
             LogRecord::decode(&mut &encoded(&LogRecord::Layer(number, Some(layer)))[..], &layout()).is_some()

@@ -11,8 +11,8 @@
 
 use crate::bitmap::Bitmap;
 use crate::format::layout::{Layout, Page, Pages};
+use proto::Map;
 use proto::bugs::Bug;
-use proto::{List, Map};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
@@ -160,8 +160,8 @@ impl FreeSpace {
     }
 
     /// Allocates `count` pages, which must be available, on a drive that has `loose` loose blocks.
-    pub fn take_pages(&mut self, mut count: usize, loose: u64) -> List<Pages> {
-        let mut taken = List::new();
+    pub fn take_pages(&mut self, mut count: usize, loose: u64) -> Vec<Pages> {
+        let mut taken = Vec::new();
         while count > 0 {
             if !self.holes.contains_key(&self.open) {
                 // Half of the free space stays whole, for large writes.

@@ -12,7 +12,7 @@ use super::{Allocation, Table};
 use crate::format::checksums::{ROWS_PER_PAGE, Row, digest, put_row, row_at};
 use crate::ids::{LayerId, Round};
 use proto::bugs::Bug;
-use proto::{List, Map, PageBuf, Payload};
+use proto::{Map, PageBuf, Payload};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
@@ -171,8 +171,8 @@ impl Rows {
     }
 
     /// Returns the pages to write now that all rounds before `open` are committed, in descending order.
-    pub fn take_outdated_pages(&mut self, open: Round) -> List<u32> {
-        let mut pages = List::from_iter(std::mem::take(&mut self.damaged));
+    pub fn take_outdated_pages(&mut self, open: Round) -> Vec<u32> {
+        let mut pages = Vec::from_iter(std::mem::take(&mut self.damaged));
         pages.extend(
             self.new
                 .iter()
@@ -208,7 +208,7 @@ impl Rows {
 
     /// Records that both copies of all started pages are flushed.
     pub fn finish_writes(&mut self, open: Round) {
-        let mut pages = List::from_iter(self.writing.drain());
+        let mut pages = Vec::from_iter(self.writing.drain());
         pages.sort_unstable_by_key(|(page, _)| *page);
         for (page, written) in pages {
             for physical in extents_of(page) {

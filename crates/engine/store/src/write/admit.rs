@@ -19,7 +19,7 @@ use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Request, RequestFrame, Scope};
 use proto::record::RawRecord;
-use proto::{Generation, Payload, Pooled, Record, RecordKind, Refusal, Version};
+use proto::{Generation, Payload, Record, RecordKind, Refusal, Version};
 
 /// Validates a write, discard or repair, and returns the extents that it affects.
 ///
@@ -53,7 +53,7 @@ fn check_write(
 }
 
 impl Store {
-    pub(crate) fn on_request(&mut self, source: Source, frame: Pooled<RequestFrame>) {
+    pub(crate) fn on_request(&mut self, source: Source, frame: Box<RequestFrame>) {
         self.cx.add_source(source);
         let (to, version) = reply_address(source, &frame);
         if let Err(refusal) = self.check_serving().and_then(|()| self.dispatch(to, frame)) {
@@ -70,7 +70,7 @@ impl Store {
         }
     }
 
-    fn dispatch(&mut self, to: ReplyTo, frame: Pooled<RequestFrame>) -> Result<(), Refusal> {
+    fn dispatch(&mut self, to: ReplyTo, frame: Box<RequestFrame>) -> Result<(), Refusal> {
         let scope = frame.scope;
         let cx = &mut self.cx;
         self.watermarks.observe(cx, &scope);
@@ -130,12 +130,12 @@ impl Store {
             | Request::Fingerprint { .. }
             | Request::Map { .. }
             | Request::Changes { .. }
-            | Request::FindAbsent { .. } => self.describe(to, scope, frame.into_inner().request),
+            | Request::FindAbsent { .. } => self.describe(to, scope, frame.request),
             // These are addressed to the node, not to the store.
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
             }
-            _ => self.on_record_request(to, &scope, frame.into_inner().request)?,
+            _ => self.on_record_request(to, &scope, frame.request)?,
         }
         Ok(())
     }

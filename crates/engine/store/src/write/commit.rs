@@ -26,11 +26,11 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::Stall;
 use crate::write::op::{Completion, Deferred, Op, ReplyTo};
+use proto::BranchId;
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::{Ack, Reply};
 use proto::record::{RECORD_BYTES, RawRecord};
-use proto::{BranchId, List};
 
 /// A batch ends once its entries affect this many layers, which bounds the time to apply it.
 const AFFECTED_LAYERS_MAX: u64 = 128;
@@ -235,7 +235,7 @@ impl Store {
 
     /// Runs the completion actions of an applied batch. Each connection gets one frame of acknowledgements.
     fn complete_ops(&mut self, ops: &mut [Op], seq: u64) {
-        let mut acks: List<(Source, List<Ack>)> = List::new();
+        let mut acks: Vec<(Source, Vec<Ack>)> = Vec::new();
         let drive = self.cx.drive();
         let durable = self.cx.durability.is_write_through();
         for op in ops {

@@ -8,8 +8,8 @@
 use crate::event::Source;
 
 use crate::write::op::{Deferred, ReplyTo};
+use proto::Time;
 use proto::limits::{SELF_FLUSH_AFTER, SELF_FLUSH_BYTES};
-use proto::{List, Time};
 use std::collections::VecDeque;
 
 /// A flush that has been submitted.
@@ -22,7 +22,7 @@ pub(crate) struct Flush {
     pub upto: u64,
     pub submitted_at: Time,
     /// The sessions' flush requests that this flush satisfies.
-    pub requests: List<ReplyTo>,
+    pub requests: Vec<ReplyTo>,
 }
 
 /// Decides when to flush, and holds the responses that are waiting for a flush.

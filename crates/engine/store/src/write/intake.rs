@@ -20,7 +20,7 @@ use crate::write::op::{Completion, Op, ReplyTo, reply_address};
 
 use proto::message::RequestFrame;
 use proto::work::Unit;
-use proto::{BranchId, Epoch, Generation, List, Map, Pooled, Span, Time, Version};
+use proto::{BranchId, Epoch, Generation, Map, Span, Time, Version};
 use slab::Slab;
 use std::collections::VecDeque;
 
@@ -78,7 +78,7 @@ impl ExtentRange {
 
 /// A request that will be admitted again once its extents are unlocked.
 pub(crate) enum BlockedRequest {
-    Write(Source, Pooled<RequestFrame>),
+    Write(Source, Box<RequestFrame>),
     Fetch(FetchedExtent),
 }
 
@@ -163,10 +163,10 @@ impl Intake {
         self.queue.rotate_right(1);
     }
 
-    pub fn take_batch(&mut self, count: usize, now: Time) -> List<Op> {
+    pub fn take_batch(&mut self, count: usize, now: Time) -> Vec<Op> {
         self.last_batch = now;
         Unit::Item.count(count);
-        let ops: List<Op> = self.queue.drain(..count).collect();
+        let ops: Vec<Op> = self.queue.drain(..count).collect();
         self.queued_records -= ops.iter().filter(|op| op.slot.is_some()).count();
         ops
     }

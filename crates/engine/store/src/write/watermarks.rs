@@ -11,7 +11,7 @@ use crate::state::Disk;
 use proto::limits::WATERMARK_INTERVAL;
 use proto::message::Scope;
 use proto::record::RawRecord;
-use proto::{BranchId, List, Time, Version};
+use proto::{BranchId, Time, Version};
 use std::collections::VecDeque;
 
 /// Maximum watermark entries in one batch.
@@ -52,9 +52,9 @@ impl WatermarkWriter {
     }
 
     /// Takes the entries for the next batch, which the caller must seal unless it is empty.
-    pub fn take_entries(&mut self, cx: &mut Context) -> List<RawRecord> {
+    pub fn take_entries(&mut self, cx: &mut Context) -> Vec<RawRecord> {
         let Disk { records, journal, .. } = cx.disk_mut();
-        let mut entries = List::new();
+        let mut entries = Vec::new();
         while entries.len() < MAX_ENTRIES_PER_BATCH
             && let Some(id) = self.dirty.pop_front()
         {

@@ -125,7 +125,7 @@ pub fn fetched(token: u64, attempt: u64, extent: u32, runs: Vec<Run>, payload: P
         previous_view: Generation(0),
         version: runs.iter().map(|run| run.version).max().expect("an extent has a run"),
         blocks: u16::MAX,
-        runs: runs.into(),
+        runs,
         checksums: (0..payload.blocks()).map(|block| Checksum::of(CLUSTER, payload.block(block))).collect(),
         payload,
     }

@@ -19,7 +19,7 @@ use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::{BLOCK, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
 use proto::{
-    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, List, NodeId, Payload, Refusal,
+    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, NodeId, Payload, Refusal,
     ReplicaLocation, Set, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -73,7 +73,7 @@ pub(crate) enum Output {
     /// was for a single level that [`Chain::relink`] has replaced.
     Done {
         id: LookupId,
-        parts: Option<List<Part>>,
+        parts: Option<Vec<Part>>,
     },
     /// A replica or metad does not know the view, and no reachable replica has served it. The owner should ask
     /// metad whether the levels have changed.
@@ -137,7 +137,7 @@ struct Search {
     id: LookupId,
     want: Want,
     chunk: ChunkIndex,
-    parts: List<Part>,
+    parts: Vec<Part>,
     /// The number of segments without a result.
     outstanding: u32,
     failed: bool,
@@ -310,7 +310,7 @@ impl Chain {
             id,
             want,
             chunk,
-            parts: List::new(),
+            parts: Vec::new(),
             outstanding: 1,
             failed: false,
         });

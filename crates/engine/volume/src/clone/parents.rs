@@ -28,7 +28,7 @@ use proto::bugs::Bug;
 use proto::control::SessionKind;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run};
-use proto::{BlockRange, ChunkIndex, Generation, Level, List, Time, Version};
+use proto::{BlockRange, ChunkIndex, Generation, Level, Time, Version};
 
 /// The reason for a lookup in the chain.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ enum Lookup {
 
 /// A result for the session to deliver.
 pub(crate) enum Inherited {
-    Blocks(FetchId, List<Part>),
+    Blocks(FetchId, Vec<Part>),
     Map(OpId, Vec<Run>),
     /// The result of [`Parents::scan`], with its tag. `None` means that the scan must be repeated.
     Scan(u64, Option<Vec<Run>>),
@@ -219,7 +219,7 @@ impl Parents {
         }
     }
 
-    fn lookup_ended(&mut self, cx: &Context, id: LookupId, parts: Option<List<Part>>) -> Option<Inherited> {
+    fn lookup_ended(&mut self, cx: &Context, id: LookupId, parts: Option<Vec<Part>>) -> Option<Inherited> {
         let Started { lookup, relinks, .. } = self.lookups.remove(id);
         // The result for a single level means nothing if that level's number has changed.
         let parts = parts.filter(|_| relinks == self.relinks || matches!(lookup, Lookup::Read { .. }));

@@ -18,7 +18,7 @@ use crate::request::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use crate::rpc::Token;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SnapshotInfo};
 use proto::message::{ReplyFrame, RequestFrame, Run};
-use proto::{Generation, Geometry, List, NodeId, Pooled, Span, Ticket, Time};
+use proto::{Generation, Geometry, NodeId, Span, Ticket, Time};
 use std::collections::VecDeque;
 
 /// The most pieces of one request in progress.
@@ -67,7 +67,7 @@ pub enum ReaderEffect {
         /// The receiver.
         node: NodeId,
         /// The request.
-        frame: Pooled<RequestFrame>,
+        frame: Box<RequestFrame>,
     },
     /// Completes a guest request.
     Complete {
@@ -101,7 +101,7 @@ struct Request {
 
 #[derive(Debug)]
 enum Response {
-    Read(List<List<ReadPiece>>),
+    Read(Vec<Vec<ReadPiece>>),
     Map(Vec<Vec<Run>>),
 }
 
@@ -280,7 +280,7 @@ impl SnapshotReader {
                 return self.complete(ticket, Err(GuestError::Io));
             }
             GuestOp::Read { offset, len } => {
-                (PieceKind::Read, offset, len.into(), Response::Read(List::new()))
+                (PieceKind::Read, offset, len.into(), Response::Read(Vec::new()))
             }
             GuestOp::Map { offset, len } => (PieceKind::Map, offset, len, Response::Map(vec![])),
             // Changes are known only relative to an older generation.
@@ -329,7 +329,7 @@ impl SnapshotReader {
         }
     }
 
-    fn lookup_ended(&mut self, now: Time, lookup: LookupId, parts: Option<List<Part>>) {
+    fn lookup_ended(&mut self, now: Time, lookup: LookupId, parts: Option<Vec<Part>>) {
         let Lookup { request: id, position, piece } = self.lookups.remove(lookup);
         // A query for changes also fails if only the older generation was deleted.
         self.deleted |= parts.is_none() && !matches!(piece.kind, PieceKind::Changes(_));

@@ -15,7 +15,7 @@ use crate::index::{DriveIx, Table};
 use crate::rpc::{Purpose, Token};
 use proto::bugs::Bug;
 use proto::message::Request;
-use proto::{ChunkIndex, List, Span, Time, Version, Watermarks};
+use proto::{ChunkIndex, Span, Time, Version, Watermarks};
 use std::collections::VecDeque;
 
 /// The most flush requests in flight per drive.
@@ -129,7 +129,7 @@ impl Flusher {
     /// Sends a flush request right behind the newest write, to the drives of `chunks` that will need one.
     pub fn request_early(&mut self, cx: &mut Context, window: &WriteWindow, chunks: Option<&[ChunkIndex]>) {
         let newest = window.last_seq();
-        for drive in drives_to_flush(cx, chunks).collect::<List<_>>() {
+        for drive in drives_to_flush(cx, chunks).collect::<Vec<_>>() {
             let state = &self.drives[drive];
             let requested = state.requests.last().is_some_and(|sent| sent.covers == newest);
             // A write-through drive will probably acknowledge durably again. If not, the ordinary demand follows.

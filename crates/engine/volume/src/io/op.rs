@@ -13,7 +13,7 @@ use crate::recovery::repair::Repair;
 use crate::request::{GuestError, ReadPiece};
 use proto::limits::BLOCK;
 use proto::message::Run;
-use proto::{List, PageBuf, Payload};
+use proto::{PageBuf, Payload};
 
 /// The receiver of an operation's result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,14 +35,14 @@ pub(crate) enum OpKind {
     /// number.
     AlreadyZero(u64),
     /// A read, with the blocks once they have arrived.
-    Read(List<Part>),
+    Read(Vec<Part>),
     /// A block status query, with the status once it has arrived.
     Map(Vec<Run>),
     Verify(Verification),
     Repair(Repair),
     /// Copies the parents' blocks into a clone, wherever the clone has none.
     Fill {
-        inherited: List<Part>,
+        inherited: Vec<Part>,
         /// The error of a failed write. `NoSpace` takes precedence over other errors.
         error: Option<GuestError>,
     },
@@ -57,7 +57,7 @@ pub(crate) enum Output {
     Written(u64),
     /// A discard was skipped for lack of space.
     Skipped,
-    Read(List<ReadPiece>),
+    Read(Vec<ReadPiece>),
     Map(Vec<Run>),
     Verified(Compared),
 }
@@ -75,7 +75,7 @@ pub(crate) struct Op {
     /// The number of edge reads of a write, or of writes of a fill, that are in progress.
     pub outstanding: usize,
     /// The old contents of the first and the last block of an unaligned write.
-    edges: List<Option<Part>>,
+    edges: Vec<Option<Part>>,
     pub(super) lock: LockState,
 }
 
@@ -103,7 +103,7 @@ impl Op {
             is_discard: false,
             cancelled: false,
             outstanding: 0,
-            edges: List::new(),
+            edges: Vec::new(),
             lock,
         }
     }

@@ -6,7 +6,7 @@ use crate::request::ReadPiece;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run, View};
 use proto::record::Checksum;
-use proto::{BlockRange, BranchId, List, Payload, Version};
+use proto::{BlockRange, BranchId, Payload, Version};
 
 /// Consecutive blocks in the same state, as returned by a read.
 #[derive(Clone, Debug)]
@@ -32,8 +32,8 @@ impl Part {
 
 /// A replica's response to a read.
 pub(crate) struct ReadData {
-    pub runs: List<Run>,
-    pub checksums: List<Checksum>,
+    pub runs: Vec<Run>,
+    pub checksums: Vec<Checksum>,
     /// The blocks of the runs that hold data, in order.
     pub payload: Payload,
 }
@@ -94,7 +94,7 @@ pub(crate) fn push_merged(ranges: &mut Vec<BlockRange>, range: BlockRange) {
 }
 
 /// Trims the whole blocks that were read for a piece to the bytes that the guest requested.
-pub(crate) fn to_read_pieces(parts: List<Part>, piece: &Piece) -> List<ReadPiece> {
+pub(crate) fn to_read_pieces(parts: Vec<Part>, piece: &Piece) -> Vec<ReadPiece> {
     let to_u32 = |bytes: usize| u32::try_from(bytes).expect("a piece of a read is at most 1 MiB");
     let mut head = piece.head();
     let mut remaining = to_usize(piece.len);

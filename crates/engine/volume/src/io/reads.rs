@@ -19,14 +19,14 @@ use crate::io::parts::{FetchKind, Part, ReadData, push_merged, to_parts};
 use crate::rpc::{Purpose, Segment};
 use proto::bugs::Bug;
 use proto::message::{BlockState, Request, View};
-use proto::{BlockRange, ChunkIndex, List};
+use proto::{BlockRange, ChunkIndex};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Fetch {
     pub op: OpId,
     pub kind: FetchKind,
     /// The blocks read so far. They are in order once the fetch has ended.
-    pub parts: List<Part>,
+    pub parts: Vec<Part>,
     pub chunk: ChunkIndex,
     /// The number of segments and parent lookups without a result.
     outstanding: u32,
@@ -63,14 +63,8 @@ impl Reads {
         kind: FetchKind,
         (chunk, range): ChunkRange,
     ) -> Option<Fetch> {
-        let id = self.fetches.insert(Fetch {
-            op,
-            kind,
-            parts: List::new(),
-            chunk,
-            outstanding: 0,
-            refused: false,
-        });
+        let id =
+            self.fetches.insert(Fetch { op, kind, parts: Vec::new(), chunk, outstanding: 0, refused: false });
         let segment =
             Segment { fetch: id, chunk, range, tried: self.source(id).0, second_pass: false, depth: 0 };
         match (kind, parents) {
@@ -189,7 +183,7 @@ impl Reads {
 
     /// Handles the result of a lookup in the parents.
     #[must_use]
-    pub fn inherited(&mut self, cx: &mut Context, id: FetchId, parts: List<Part>) -> Option<Fetch> {
+    pub fn inherited(&mut self, cx: &mut Context, id: FetchId, parts: Vec<Part>) -> Option<Fetch> {
         self.fetches[id].parts.extend(parts);
         self.count_result(cx, id)
     }

@@ -28,7 +28,7 @@ use crate::request::{Finding, GuestError, GuestOp, GuestReply, GuestRequest, Rea
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::Run;
-use proto::{ChunkIndex, List, PageBuf, Payload, Ticket};
+use proto::{ChunkIndex, PageBuf, Payload, Ticket};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut, Range};
 
@@ -56,7 +56,7 @@ struct Request {
     error: Option<GuestError>,
     /// The request's newest write and its chunks, which a FUA request must flush.
     last_seq: u64,
-    chunks: List<ChunkIndex>,
+    chunks: Vec<ChunkIndex>,
 }
 
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ enum WriteData {
 #[derive(Clone, Debug)]
 enum Response {
     Written { skipped_some: bool },
-    Read(List<List<ReadPiece>>),
+    Read(Vec<Vec<ReadPiece>>),
     Map(Vec<Vec<Run>>),
     Verified { findings: Vec<Finding>, bytes: u64, repair: bool },
 }
@@ -80,7 +80,7 @@ impl Request {
     /// Validates a request other than a flush.
     fn new(cx: &Context, GuestRequest { ticket, op }: GuestRequest) -> Result<Request, GuestError> {
         let written = Response::Written { skipped_some: false };
-        let read = Response::Read(List::new());
+        let read = Response::Read(Vec::new());
         let map = Response::Map(vec![]);
         let (kind, offset, len, fua, response) = match op {
             GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), false, read),
@@ -137,7 +137,7 @@ impl Request {
             ops_unsent: 0,
             error: None,
             last_seq: 0,
-            chunks: List::new(),
+            chunks: Vec::new(),
         })
     }
 
@@ -162,7 +162,7 @@ impl Request {
         let piece = self.splitter.next(cx.geometry)?;
         let blocks = piece.range.count as usize;
         let kind = match (piece.kind, &self.data) {
-            (PieceKind::Read, _) => OpKind::Read(List::new()),
+            (PieceKind::Read, _) => OpKind::Read(Vec::new()),
             (PieceKind::Map | PieceKind::Changes(_), _) => OpKind::Map(vec![]),
             (PieceKind::Verify, _) => {
                 let repair = matches!(self.response, Response::Verified { repair: true, .. });
@@ -215,7 +215,7 @@ pub(crate) fn push_empty<T: Default>(results: &mut Vec<T>) -> usize {
 }
 
 /// Joins the results of a request's operations. Most requests have only one, whose allocation is reused.
-fn concat<T: Send>(results: List<List<T>>) -> List<T> {
+fn concat<T: Send>(results: Vec<Vec<T>>) -> Vec<T> {
     let mut results = results.into_iter();
     let mut all = results.next().unwrap_or_default();
     results.for_each(|result| all.extend(result));
@@ -229,7 +229,7 @@ struct PendingFlush {
     /// All writes up to this sequence number must be flushed.
     up_to: u64,
     /// The chunks whose drives must flush. `None` means all.
-    chunks: Option<List<ChunkIndex>>,
+    chunks: Option<Vec<ChunkIndex>>,
     reply: GuestReply,
     /// The bytes that the request keeps locked against other writes.
     locked: Range<u64>,
@@ -254,7 +254,7 @@ pub(crate) struct Requests {
     /// The writes in progress that are not short, with their bytes.
     long_writes: Vec<(Ticket, Range<u64>)>,
     /// Writes that overlap a long write or an earlier entry, in order of arrival. They have no operations yet.
-    deferred: List<Request>,
+    deferred: Vec<Request>,
     /// Whether a deferred write may have become free to start.
     recheck_deferred: bool,
     /// Requests that may create more operations.
@@ -594,7 +594,7 @@ impl Requests {
             let too_few = chunks().any(|chunk| cx.is_below_minimum(chunk));
             let undecided = || chunks().any(|chunk| cx.members[chunk].proposal.is_some());
             let blocked = too_few && (cx.attached.settings.wait_when_degraded || undecided());
-            if blocked || !is_flushed(cx, flush.up_to, flush.chunks.as_deref().map(Vec::as_slice)) {
+            if blocked || !is_flushed(cx, flush.up_to, flush.chunks.as_deref()) {
                 return true;
             }
             cx.complete(flush.ticket, if too_few { Err(GuestError::Io) } else { Ok(flush.reply.clone()) });

@@ -25,7 +25,7 @@ use proto::bugs::Bug;
 use proto::control::ChangeCause;
 use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT, TIE_BREAK_AFTER};
 use proto::message::Request;
-use proto::{ChunkIndex, DriveId, List, MemberState, NodeId, Span, Time};
+use proto::{ChunkIndex, DriveId, MemberState, NodeId, Span, Time};
 use std::collections::{BTreeSet, VecDeque};
 
 /// How long a node may be disconnected during recovery, when connections are still being established.
@@ -205,7 +205,7 @@ impl FailureDetector {
 
     /// Determines again which drives are overdue, and returns the requests that have timed out.
     pub fn find_timeouts(&mut self, cx: &mut Context, window: &WriteWindow, resync: &Resync) -> Timeouts {
-        let gone = List::from_iter(
+        let gone = Vec::from_iter(
             cx.peers.drives().filter(|&drive| self.waits_in_vain(cx, drive) && can_spare(cx, drive)),
         );
 

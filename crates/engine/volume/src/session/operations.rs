@@ -29,7 +29,7 @@ use crate::request::GuestError;
 use crate::rpc::Purpose;
 use proto::control::JobAssignment;
 use proto::message::{BlockState, Request, Run, View};
-use proto::{BlockRange, BranchViews, ChunkIndex, CommitIndex, List, PageBuf, Ticket};
+use proto::{BlockRange, BranchViews, ChunkIndex, CommitIndex, PageBuf, Ticket};
 use std::collections::BTreeSet;
 
 impl Session {
@@ -341,11 +341,8 @@ impl Session {
                 provisioner: &self.provisioner,
             };
             let Some(piece) = self.jobs.advance(&mut self.cx, inputs) else { return };
-            let id = self.requests.add(
-                Owner::Flatten,
-                piece,
-                OpKind::Fill { inherited: List::new(), error: None },
-            );
+            let id =
+                self.requests.add(Owner::Flatten, piece, OpKind::Fill { inherited: Vec::new(), error: None });
             self.fetch(id, FetchKind::Fill, piece.range);
         }
     }

@@ -153,7 +153,7 @@ impl World {
             match e {
                 ReaderEffect::Send { node, frame } => {
                     assert!(self.connected.contains(&node));
-                    self.links.get_mut(&node).unwrap().0.push_back(frame.into_inner());
+                    self.links.get_mut(&node).unwrap().0.push_back(*frame);
                 }
                 ReaderEffect::SnapshotDeleted => assert!(self.deleted),
                 ReaderEffect::Meta { token, request } => self.meta_requests.push_back((token, request)),
@@ -303,7 +303,7 @@ impl World {
                 }
                 let payload = Payload::copy_of(&bytes);
                 if kind == RequestKind::Read {
-                    Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload }
+                    Reply::ReadDone { runs: runs, checksums: checksums, payload }
                 } else {
                     Reply::Map { runs }
                 }

@@ -20,7 +20,7 @@ pub use op::{Errno, Outcome, Outgoing, UblkCommand};
 
 use io_uring::{IoUring, squeue, types};
 use op::{Operation, Step};
-use proto::{List, Map, PageBuf, Payload, Span};
+use proto::{Map, PageBuf, Payload, Span};
 use slab::Slab;
 use std::collections::VecDeque;
 use std::io;
@@ -62,7 +62,7 @@ pub struct Ring<T: Send + 'static> {
     /// Operations in flight. The slab key is the submission's `user_data`.
     ops: Slab<Pending<T>>,
     /// The tags of the writes that were appended to the operation with this key.
-    appended: Map<usize, List<T>>,
+    appended: Map<usize, Vec<T>>,
     /// The key of the newest write, while it is not in the submission queue and can still grow.
     open_write: Option<usize>,
     pairing: pairing::Pairing,
@@ -183,7 +183,7 @@ impl<T: Send> Ring<T> {
     ///
     /// # Panics
     /// Panics if there are no bytes to write.
-    pub fn write(&mut self, fd: Fd, offset: u64, mut pieces: List<Payload>, tag: T) {
+    pub fn write(&mut self, fd: Fd, offset: u64, mut pieces: Vec<Payload>, tag: T) {
         assert!(pieces.iter().any(|pending| !pending.is_empty()), "a write must not be empty");
         if self.sparse && pieces.iter().all(|pending| pending.bytes().iter().all(|b| *b == 0)) {
             let len = pieces.iter().map(|pending| pending.len() as u64).sum();
@@ -204,7 +204,7 @@ impl<T: Send> Ring<T> {
 
     /// Queues a write that is durable when it completes. The kernel uses FUA if the device has it, and otherwise adds
     /// a flush.
-    pub fn write_durably(&mut self, fd: Fd, offset: u64, pieces: List<Payload>, tag: T) {
+    pub fn write_durably(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
         self.begin(fd, tag, Operation::write(pieces, offset, libc::RWF_DSYNC));
     }
 
@@ -279,7 +279,7 @@ impl<T: Send> Ring<T> {
 
     /// Queues a single wait for an eventfd, which may be non-blocking.
     pub fn event(&mut self, fd: Fd, tag: T) {
-        self.begin(fd, tag, Operation::Event { value: List::from([0; 8]), polling: false });
+        self.begin(fd, tag, Operation::Event { value: Vec::from([0; 8]), polling: false });
     }
 
     /// Queues a command on the character device of a ublk device. Only the kernel can end it early.

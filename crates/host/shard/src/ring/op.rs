@@ -10,7 +10,7 @@
 use super::fds::Target;
 use io_uring::{opcode, squeue, types};
 use proto::limits::BLOCK;
-use proto::{Frames, List, PageBuf, Payload, Pooled};
+use proto::{Frames, PageBuf, Payload};
 use std::ops::Range;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
@@ -26,7 +26,7 @@ const COMBINED_WRITE_MAX: usize = 1 << 20;
 /// A queue of bytes to send, gathered from several buffers.
 #[derive(Default)]
 pub struct Outgoing {
-    pieces: List<Piece>,
+    pieces: Vec<Piece>,
     len: usize,
 }
 
@@ -123,7 +123,7 @@ fn skip_bytes<'a>(slices: impl Iterator<Item = &'a [u8]>, mut skip: usize) -> im
 
 /// The iovec array of a vectored operation. It points into buffers that the same `Operation` owns.
 #[derive(Default)]
-pub(super) struct Vector(List<ForKernel<libc::iovec>>);
+pub(super) struct Vector(Vec<ForKernel<libc::iovec>>);
 
 /// An argument of a system call that contains pointers.
 #[repr(transparent)]
@@ -174,7 +174,7 @@ pub(super) enum Operation {
         done: usize,
     },
     Write {
-        pieces: List<Payload>,
+        pieces: Vec<Payload>,
         vector: Vector,
         offset: u64,
         done: usize,
@@ -201,13 +201,13 @@ pub(super) enum Operation {
     Send {
         out: Outgoing,
         vector: Vector,
-        header: Pooled<ForKernel<libc::msghdr>>,
+        header: Box<ForKernel<libc::msghdr>>,
         done: usize,
     },
     Accept,
     /// Reads the counter of an eventfd.
     Event {
-        value: List<u8>,
+        value: Vec<u8>,
         /// Whether the operation waits for the eventfd to become readable. Older kernels do not wait in a read of a
         /// non-blocking file.
         polling: bool,
@@ -258,12 +258,12 @@ fn recv(fd: types::Fd, to: &mut [u8], flags: libc::c_int) -> squeue::Entry {
 }
 
 impl Operation {
-    pub(super) fn write(pieces: List<Payload>, offset: u64, flags: i32) -> Operation {
+    pub(super) fn write(pieces: Vec<Payload>, offset: u64, flags: i32) -> Operation {
         let len = pieces.iter().map(Payload::len).sum();
         Operation::Write { pieces, vector: Vector::default(), offset, done: 0, len, flags }
     }
     /// Moves `more` to the end of a write that has not been submitted, if it belongs there and fits.
-    pub(super) fn append(&mut self, at: u64, more: &mut List<Payload>) -> bool {
+    pub(super) fn append(&mut self, at: u64, more: &mut Vec<Payload>) -> bool {
         let Operation::Write { pieces, offset, len, .. } = self else { return false };
         let combined = *len + more.iter().map(Payload::len).sum::<usize>();
         let fits = *offset + *len as u64 == at && combined <= COMBINED_WRITE_MAX;
@@ -276,7 +276,7 @@ impl Operation {
     pub(super) fn send(out: Outgoing) -> Operation {
         // SAFETY: `msghdr` is plain data, and all zeroes is a valid message without address, data or control
         // buffers.
-        let header = Pooled::from(ForKernel(unsafe { std::mem::zeroed::<libc::msghdr>() }));
+        let header = Box::new(ForKernel(unsafe { std::mem::zeroed::<libc::msghdr>() }));
         Operation::Send { out, vector: Vector::default(), header, done: 0 }
     }
 

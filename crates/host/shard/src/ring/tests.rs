@@ -47,7 +47,7 @@ fn a_vectored_write_reads_back_from_the_media() {
     let fd = ring.add(drive(dir.path(), 64));
     let pieces = vec![pattern(1, 1), pattern(16, 2), pattern(3, 3).slice(1, 2)];
     let want: Vec<u8> = pieces.iter().flat_map(|p| p.bytes().to_vec()).collect();
-    ring.write(fd, 8 * BLOCK as u64, pieces.into(), 1);
+    ring.write(fd, 8 * BLOCK as u64, pieces, 1);
     assert!(matches!(next(&mut ring), Completion { tag: 1, outcome: Outcome::Written(Ok(())) }));
     ring.flush(fd, 2);
     assert!(matches!(next(&mut ring), Completion { tag: 2, outcome: Outcome::Flushed(Ok(())) }));

@@ -1,7 +1,7 @@
 use crate::virtio::driver::{Descriptor, Driver, INDIRECT, NEXT, WRITE};
 use crate::virtio::fault::Fault;
 use crate::virtio::{Disk, Inflight, Memory, Next, Queue, Request};
-use proto::{List, Payload};
+use proto::Payload;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
@@ -182,7 +182,7 @@ fn successor_repeats_exactly_the_unfinished_requests_in_order() {
     let [_, (second, _), _] = [(); 3].map(|()| guest.operation());
     let mut before = vec![0; usize::try_from(Inflight::bytes(2, 16)).unwrap()];
     file.read_exact_at(&mut before, 0).unwrap();
-    guest.complete(second, Ok(GuestReply::Read(List::new())));
+    guest.complete(second, Ok(GuestReply::Read(Vec::new())));
 
     for died_while_publishing in [false, true] {
         if died_while_publishing {

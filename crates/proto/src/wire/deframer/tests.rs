@@ -237,7 +237,7 @@ fn read_done() -> impl Strategy<Value = Reply> {
         let payload = Payload::copy_of(&vec![fill; data as usize * BLOCK]);
         let sums = (0..payload.blocks()).map(|i| Checksum::of(CLUSTER, payload.block(i)));
         let checksums = sums.chain((0..bad).map(Checksum)).collect();
-        Reply::ReadDone { runs: runs.into(), checksums, payload }
+        Reply::ReadDone { runs, checksums, payload }
     })
 }
 fn refusal_of() -> impl Strategy<Value = Refusal> {

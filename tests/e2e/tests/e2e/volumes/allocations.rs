@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 use e2e::{Cluster, Host, prerequisites};
 use std::time::Duration;
 
-const ALLOCATIONS_MAX: f64 = 0.01;
+/// The sum over all nodes. Only small lists are allocated, which costs too little to pool them (decision 0093).
+const ALLOCATIONS_MAX: f64 = 64.0;
 /// Long enough that one heartbeat more or less does not matter.
 const PERIOD: Duration = Duration::from_secs(10);
 /// The options of each job, and the most bytes that a request may copy.
@@ -18,13 +19,13 @@ const JOBS: [(&str, Option<f64>); 5] = [
 
 #[test]
 #[ignore = "takes minutes and needs the optimized programs"]
-fn small_requests_allocate_nothing_and_copy_little() -> Result<()> {
+fn small_requests_allocate_and_copy_little() -> Result<()> {
     check(Host::optimized()?.cluster(3).shards(1).drive_size("4GiB").start()?, &JOBS)
 }
 
 #[test]
 #[ignore = "takes minutes and needs the optimized programs"]
-fn the_cleaner_allocates_nothing() -> Result<()> {
+fn the_cleaner_allocates_little() -> Result<()> {
     let cluster = Host::optimized()?.cluster(3).shards(1).drive_size("4GiB").start()?;
     // This holds a quarter of the volume's blocks.
     cluster.ctl("config set block_map=1MiB")?;
@@ -34,7 +35,7 @@ fn the_cleaner_allocates_nothing() -> Result<()> {
 /// With five nodes, the guest's node lacks some chunks, and reads them from its peers.
 #[test]
 #[ignore = "takes minutes and needs the optimized programs"]
-fn requests_to_other_shards_and_nodes_allocate_nothing() -> Result<()> {
+fn requests_to_other_shards_and_nodes_allocate_little() -> Result<()> {
     let cluster = Host::optimized()?.cluster(5).shards(2).drive_size("4GiB").start()?;
     check(cluster, &JOBS.map(|(job, _)| (job, None)))
 }

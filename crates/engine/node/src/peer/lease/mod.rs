@@ -20,14 +20,14 @@ use granter::Granter;
 use holder::{Holder, LeaseChanges};
 use proto::bugs::Bug;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, DriveId, Epoch, NodeId, Pooled, ProcessNumber, Time};
+use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Time};
 use store::Source;
 
 /// A fence request that is waiting for older leases to end.
 struct HeldFence {
     source: Source,
     fence: Fence,
-    frame: Pooled<RequestFrame>,
+    frame: Box<RequestFrame>,
     /// When the leases expire. The fence proceeds earlier if they are returned.
     clear_at: Time,
 }
@@ -88,7 +88,7 @@ impl Leases {
         links: &mut Links,
         source: Source,
         fence: Fence,
-        frame: Pooled<RequestFrame>,
+        frame: Box<RequestFrame>,
     ) {
         let Fence { branch, epoch, .. } = fence;
         for node in self.granter.on_fence(now, fence) {
@@ -102,7 +102,7 @@ impl Leases {
     }
 
     /// Removes and returns the fences that no lease blocks any more, in order of arrival.
-    pub fn take_cleared_fences(&mut self, now: Time) -> Vec<(Source, Pooled<RequestFrame>)> {
+    pub fn take_cleared_fences(&mut self, now: Time) -> Vec<(Source, Box<RequestFrame>)> {
         let cleared = self.held_fences.extract_if(.., |held| {
             held.clear_at = self.granter.clear_at(now, held.fence);
             held.clear_at <= now

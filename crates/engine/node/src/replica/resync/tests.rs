@@ -216,11 +216,8 @@ fn manifest_is_paged_and_a_stalled_cursor_fails_the_attempt() {
 #[test]
 fn a_bad_block_at_the_source_or_a_refusal_fails_the_attempt() {
     let bad = Run { count: 16, state: BlockState::Bad, version: Version::ZERO, generation: Generation(1) };
-    let bad = Reply::ReadDone {
-        runs: [bad].into(),
-        checksums: vec![Checksum(1); 16].into(),
-        payload: Payload::empty(),
-    };
+    let bad =
+        Reply::ReadDone { runs: [bad].into(), checksums: vec![Checksum(1); 16], payload: Payload::empty() };
     let refused = Reply::Refused { refusal: Refusal::InDoubt, version: Version::ZERO };
     for (reply, refusal) in [(bad, Refusal::BadBlock), (refused, Refusal::InDoubt)] {
         let mut resyncs = listed(vec![entry(1, 5), entry(2, 5)], vec![]);

@@ -436,8 +436,7 @@ fn behind_a_large_write(bench: &mut Bench, request: Request) -> Vec<u64> {
     send(5, request);
     bench.event(Event::IterationEnd);
     bench.pass(Span::secs(3));
-    let acks =
-        bench.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v.into() } else { vec![] });
+    let acks = bench.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v } else { vec![] });
     acks.map(|a| a.version.seq).collect()
 }
 

@@ -322,7 +322,7 @@ impl Bench {
         };
         self.token += 1;
         let token = self.token;
-        let fetch = common::fetched(token, attempt, extent, runs.into(), payload);
+        let fetch = common::fetched(token, attempt, extent, runs, payload);
         let fetch =
             FetchedExtent { generation: g(into), previous_view: g(after), blocks, checksums, ..fetch };
         self.event(Event::ResyncFetch(fetch));

@@ -81,7 +81,7 @@ fn a_read_loads_one_copy_of_a_checksum_page_once() {
         let [Reply::ReadDone { payload, checksums, .. }] = &replies[..] else { panic!("{replies:?}") };
         let expected = [values(extent), values(extent + 1)].concat();
         assert!(*payload == pages(&expected));
-        assert_eq!(*checksums, Vec::from_iter(expected.into_iter().filter_map(checksum)).into());
+        assert_eq!(*checksums, Vec::from_iter(expected.into_iter().filter_map(checksum)));
         assert_eq!(bench.store.usage().checksum_reads, reads);
     }
 }

@@ -296,7 +296,7 @@ impl World {
                 Effect::Send { node, frame } => {
                     let link = self.hosts[host_id].links.get_mut(&node).unwrap();
                     if link.up {
-                        link.to_replica.push_back(frame.into_inner());
+                        link.to_replica.push_back(*frame);
                     }
                 }
                 Effect::Complete { ticket, result } => self.history.completed(ticket, result),
