@@ -108,6 +108,7 @@ pub enum ServiceEvent {
 
 /// An action for the I/O layer, returned by [`Service::poll`].
 #[derive(Clone, PartialEq, Debug)]
+#[expect(clippy::large_enum_variant, reason = "an effect is handled at once, and never stored in bulk")]
 pub enum ServiceEffect {
     /// Append a command to the Raft log.
     Propose {

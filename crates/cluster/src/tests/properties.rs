@@ -582,7 +582,7 @@ fn check_snapshots(op: &Op, before: &MetaState, after: &MetaState) {
         op.is::<Sealed>() || op.is::<Detach>() || op.is::<HandOver>() || op.is::<PolicyRun>();
     let cloned = op.get::<VolumeCreate>().and_then(|op| op.parent).map(ViewId::key);
     let used_fork_point = op.get::<ForkPointDrop>().map(|op| (op.branch, op.generation)).or(cloned);
-    for (key, s) in before.snapshots().iter().filter(|(k, _)| !after.snapshots().contains_key(*k)) {
+    for (key, s) in before.snapshots().iter().filter(|(k, _)| !after.snapshots().contains_key(k)) {
         let expires = s.policy.is_some() && s.state() == SnapshotState::Sealed && s.protect_until_ms == 0;
         let ordered = op.get::<SnapshotDelete>().is_some_and(|op| *key == (op.branch, op.generation))
             || op.get::<VolumeDelete>().is_some_and(|op| op.volume == s.volume)

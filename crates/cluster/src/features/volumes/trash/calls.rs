@@ -37,7 +37,7 @@ fn delete(
     }
     let volume = find_volume(cx.state, &request.name)?;
     if request.expected_id.is_some_and(|id| id != volume.0) {
-        return Err(AdminRefusal::Changed { name: request.name }.into());
+        return Err(AdminRefusal::Changed { name: request.name });
     }
     if force.is_none()
         && let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Whole)
