@@ -2500,6 +2500,44 @@ impl ::prost::Name for FoundDrop {
         "/blockd.stored.FoundDrop".into()
     }
 }
+/// The snapshots of a recovered branch that only the drives knew, and that have no rows yet.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UnnamedSnapshots {
+    /// At least one range. They ascend, and are not adjacent.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<GenerationRange>,
+    /// The size of each snapshot in bytes.
+    #[prost(uint64, required, tag = "2")]
+    pub size: u64,
+}
+impl ::prost::Name for UnnamedSnapshots {
+    const NAME: &'static str = "UnnamedSnapshots";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.UnnamedSnapshots".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.UnnamedSnapshots".into()
+    }
+}
+/// Consecutive generations, including both ends.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct GenerationRange {
+    #[prost(message, required, tag = "1")]
+    pub first: ::proto::Generation,
+    #[prost(message, required, tag = "2")]
+    pub last: ::proto::Generation,
+}
+impl ::prost::Name for GenerationRange {
+    const NAME: &'static str = "GenerationRange";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.GenerationRange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.GenerationRange".into()
+    }
+}
 /// The stale replicas among one page of chunks.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StalenessPage {

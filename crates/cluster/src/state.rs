@@ -24,7 +24,7 @@ use crate::features::{self, access, backups, keys, projects, publications, rewin
 use crate::stored::{
     AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DrivePlacement, FoundDrop, FoundPage, Frozen,
     GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint,
-    ScheduleRun, Settings, StalenessPage, Trashed, Unswept, Volume, VolumePlacement,
+    ScheduleRun, Settings, StalenessPage, Trashed, UnnamedSnapshots, Unswept, Volume, VolumePlacement,
 };
 use proto::access::AccessList;
 use proto::control::MetaResponse;
@@ -95,6 +95,7 @@ schema::tables! {
         pub(crate) unexamined: Table<BranchId, PageCursor>,
         /// The progress of each of the `drafts`.
         pub(crate) drafted: Table<BranchId, PageCursor>,
+        pub(crate) unnamed: Table<BranchId, UnnamedSnapshots>,
         pub(crate) responses: Table<RequestId, CachedResponse>,
         pub(crate) events: Table<u64, v1::Event>,
         pub(crate) audit_head: Single<AuditHead>,

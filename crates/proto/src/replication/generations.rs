@@ -114,6 +114,50 @@ impl Generations {
             other.0.get(at).is_some_and(|(start, _)| start <= first)
         })
     }
+    /// Returns the generations that are in either set.
+    #[must_use]
+    pub fn union(&self, other: &Generations) -> Generations {
+        let mut ranges = [self.ranges(), other.ranges()].concat();
+        Unit::View.count(ranges.len());
+        ranges.sort();
+        ranges.dedup_by(|next, kept| {
+            let touches = next.0.0 - 1 <= kept.1.0;
+            if touches {
+                kept.1 = kept.1.max(next.1);
+            }
+            touches
+        });
+        Generations(ranges)
+    }
+    /// Returns the generations that are not in `other`.
+    ///
+    /// ```
+    /// use proto::{Generation, Generations};
+    ///
+    /// let set = |all: &[u32]| Generations::from_iter(all.iter().copied().map(Generation));
+    /// let (left, right) = (set(&[1, 2, 3, 4, 6, 7, 9]), set(&[2, 4, 5, 6]));
+    /// assert_eq!(left.without(&right), set(&[1, 3, 7, 9]));
+    /// assert_eq!(left.union(&right), set(&[1, 2, 3, 4, 5, 6, 7, 9]));
+    /// ```
+    #[must_use]
+    pub fn without(&self, other: &Generations) -> Generations {
+        Unit::View.count(self.0.len() + other.0.len());
+        let mut rest = Vec::new();
+        'ranges: for (mut first, last) in self.0.iter().copied() {
+            let at = other.0.partition_point(|(_, end)| *end < first);
+            for &(start, end) in other.0[at..].iter().take_while(|(start, _)| *start <= last) {
+                if first < start {
+                    rest.push((first, Generation(start.0 - 1)));
+                }
+                if end >= last {
+                    continue 'ranges;
+                }
+                first = Generation(end.0 + 1);
+            }
+            rest.push((first, last));
+        }
+        Generations(rest)
+    }
     /// Returns the subset of generations above `g`.
     #[must_use]
     pub fn above(&self, g: Generation) -> Generations {

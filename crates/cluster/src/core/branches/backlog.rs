@@ -17,6 +17,10 @@ use proto::{Span, Time};
 const STEP_CHUNKS: usize = 2048;
 /// The least that a visit of a page or a branch counts for. This limits the rows that a step writes.
 const VISIT_MIN: usize = 8;
+/// The number of chunks that writing the row of one snapshot counts for.
+pub(crate) const SNAPSHOT_COST: usize = 8;
+/// The most snapshots and rewind points that a pass handles at once.
+pub(crate) const SNAPSHOT_BATCH: usize = STEP_CHUNKS / SNAPSHOT_COST;
 /// The delay before a step that was not committed is proposed again.
 const RETRY: Span = Span::millis(20);
 
@@ -26,6 +30,7 @@ impl MetaState {
         let has_work = !self.readdressing.is_empty()
             || !self.demotions.is_empty()
             || !self.found_drops.is_empty()
+            || !self.unnamed.is_empty()
             || !self.unexamined.is_empty();
         has_work.then(|| BacklogStep { number: self.header.last_backlog_step.unwrap_or(0) + 1 })
     }
@@ -34,11 +39,12 @@ impl MetaState {
     pub(crate) fn work_on_backlog(&mut self, at: u64) {
         let mut visited = 0;
         while visited < STEP_CHUNKS {
-            // Examinations come last, because moves and drops change the pages from which branches are reconstructed.
+            // Examinations come last, because the other passes change the rows from which branches are reconstructed.
             let cost = self
                 .readdress_next(at)
                 .or_else(|| self.demote_next(at))
                 .or_else(|| self.drop_next_found())
+                .or_else(|| self.name_next_snapshots(at))
                 .or_else(|| self.examine_next(at));
             let Some(chunks) = cost else { break };
             visited += chunks.max(VISIT_MIN);

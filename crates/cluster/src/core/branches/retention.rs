@@ -133,6 +133,9 @@ impl MetaState {
     pub fn retained(&self, branch: BranchId) -> Generations {
         let mut retained = self.snapshot_sets(branch).map(|sets| sets.all.clone()).unwrap_or_default();
         self.forked_generations(branch).for_each(|generation| retained.insert(generation));
+        if let Some(unnamed) = self.unnamed.get(&branch) {
+            retained = retained.union(&unnamed.generations().expect("loading checks the ranges"));
+        }
         retained
     }
 

@@ -24,7 +24,7 @@ impl MetaState {
     }
 
     /// Returns the index of a branch's snapshots, unless it has none or has been erased.
-    pub(super) fn snapshot_sets(&self, branch: BranchId) -> Option<&BranchSnapshots> {
+    pub(crate) fn snapshot_sets(&self, branch: BranchId) -> Option<&BranchSnapshots> {
         self.index.by_branch.get(&branch).filter(|_| !self.snapshots.is_erased(branch))
     }
 
@@ -180,7 +180,10 @@ impl MetaState {
         let Some((id, _)) = self.volume_named(volume) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
-        if self.is_frozen(self.volumes[&id].branch) || self.may_be_reclaimed(volume) {
+        if self.is_frozen(self.volumes[&id].branch)
+            || self.has_unnamed_snapshots(id)
+            || self.may_be_reclaimed(volume)
+        {
             return MetaResponse::Refused(MetaRefusal::Frozen);
         }
         let readable = |s: &Snapshot| s.state() == SnapshotState::Sealed && !s.is_hidden();
@@ -249,6 +252,7 @@ impl MetaState {
     /// their stored rows.
     pub(crate) fn forget_snapshots(&mut self, branch: BranchId) {
         self.snapshots.mark_erased(branch);
+        self.unnamed.remove(&branch);
         self.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
         self.index.sealing.remove(&branch);
     }

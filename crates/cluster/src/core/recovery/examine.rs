@@ -11,6 +11,7 @@
 //! the basis drops all drafts. Only the progress of a draft is therefore stored, and loading derives its contents.
 
 use super::reconstruct::Draft;
+use crate::core::branches::backlog::{SNAPSHOT_BATCH, SNAPSHOT_COST};
 use crate::state::MetaState;
 use crate::stored::{FoundPage, PageCursor};
 use proto::pages::PAGE_CHUNKS;
@@ -90,6 +91,12 @@ impl MetaState {
 
     fn draft_page(&mut self, at: u64, branch: BranchId) -> usize {
         let page = self.drafted.get(&branch).map_or(0, |cursor| cursor.page);
+        if page == 0
+            && let Some(cost) = self.trim_snapshots(branch)
+        {
+            self.unexamined.insert(branch, PageCursor::default());
+            return cost;
+        }
         let mut draft = self.take_draft(branch).unwrap_or_default();
         // After a failure, the branch waits for the next change of the basis.
         let Ok(visited) = self.extend_draft(branch, page, &mut draft) else { return 0 };
@@ -113,9 +120,10 @@ impl MetaState {
         } else {
             self.auto_adopt(at, branch);
         }
-        // Installing writes a row for each page, and compares the snapshots of the backup with those of the drives.
+        // Installing writes a row for each page, and removes and creates up to one batch of snapshots each.
         let views = views_before + self.retained(branch).count();
-        visited + page as usize + usize::try_from(views).expect("the snapshots are in memory")
+        let views = usize::try_from(views).expect("the snapshots are in memory");
+        visited + page as usize + views.min(2 * SNAPSHOT_BATCH) * SNAPSHOT_COST
     }
 
     fn prune_page(&mut self, branch: BranchId, page: u32) -> usize {

@@ -18,19 +18,15 @@ use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{
     Down, DriveLost, FoundPage, Inventory, InventoryParts, Node, NodeAdded, NodeRejoin, PageCursor, Phase,
-    Snapshot, SnapshotState,
 };
 use proto::control::{MetaRefusal, MetaResponse, StoredReplica};
 use proto::inventory::BranchInventory;
 use proto::limits::{COPIES_MAX, LINEAGE_BITS};
 use proto::work::Unit;
-use proto::{
-    BranchId, Configuration, DriveId, Epoch, Generation, MemberState, NodeId, Relink, SnapshotId, SortedSet,
-};
+use proto::{BranchId, Configuration, DriveId, Epoch, MemberState, NodeId, Relink, SortedSet};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::DownCause;
-use schema::v1::SnapshotPurpose;
 use std::collections::BTreeSet;
 
 impl Apply for Inventory {
@@ -262,54 +258,6 @@ impl MetaState {
         let fresh = self.first_epoch();
         // If the lineages are exhausted, leave a large gap instead.
         if fresh > found { fresh } else { Epoch(found.0.saturating_add(1 << 16)) }
-    }
-
-    /// Applies the snapshot creations and deletions since the backup, according to the newest retention list.
-    /// New snapshots get generated names, because drives do not store snapshot names.
-    fn install_snapshots(&mut self, at: u64, branch: BranchId, found: &Reconstructed) {
-        let known = self.recovery().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
-        if found.list.index <= known {
-            return;
-        }
-        let all = (branch, Generation(0))..(branch, found.list.head);
-        let deleted: Vec<Generation> = self
-            .snapshots
-            .range(all)
-            .map(|((_, g), _)| *g)
-            .filter(|g| !found.list.retained.contains(*g))
-            .collect();
-        for generation in deleted {
-            self.remove_snapshot(branch, generation);
-        }
-        let volume = self.branches[&branch].volume;
-        let open = self.branches[&branch].unsealed;
-        let retained = self.retained(branch);
-        let created: Vec<Generation> =
-            found.list.retained.iter().filter(|g| *g < open && !retained.contains(*g)).collect();
-        for generation in created {
-            let key = (branch, generation);
-            let name = self.free_snapshot_name(volume, key);
-            let id = u128::from(at) << 80 | u128::from(branch.0) << 32 | u128::from(generation.0);
-            let snapshot = Snapshot {
-                volume,
-                name,
-                id: SnapshotId(id),
-                size: found.view_size,
-                state: SnapshotState::Sealed.into(),
-                group: None,
-                labels: std::collections::BTreeMap::new(),
-                protect_until_ms: 0,
-                protect_until_uptime_ms: 0,
-                created_ms: at,
-                purpose: SnapshotPurpose::Found.into(),
-                policy: None,
-                sealed_in: Epoch::default(),
-                rewind: None,
-                marks: None,
-            };
-            self.index.add_snapshot(key, &snapshot);
-            self.snapshots.insert(key, snapshot);
-        }
     }
 }
 

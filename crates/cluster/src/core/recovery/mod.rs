@@ -9,7 +9,7 @@
 //! on drives are listed as *found* until an administrator adopts or discards them. When rebuilding from the
 //! drives alone, they are adopted automatically.
 //!
-//! Read `restore.rs`, `inventory.rs`, `examine.rs`, `reconstruct.rs`, `adopt.rs` and `labels.rs` in that order. See
+//! Read `restore.rs`, `inventory.rs`, `examine.rs`, `reconstruct.rs`, `history.rs`, `adopt.rs` and `labels.rs` in that order. See
 //! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
 
 mod adopt;
@@ -17,6 +17,7 @@ mod calls;
 pub mod damage;
 mod drops;
 mod examine;
+mod history;
 mod inventory;
 mod labels;
 mod loss;
@@ -165,7 +166,13 @@ impl MetaState {
     pub fn is_withheld(&self, branch: BranchId) -> bool {
         self.is_frozen(branch) || self.is_lost(branch)
     }
+    /// Refuses a branch that is frozen, or whose volume's snapshots the backlog is still correcting.
     pub(crate) fn check_not_frozen(&self, branch: BranchId) -> Result<(), AdminRefusal> {
+        let Some(row) = self.branches.get(&branch) else { return Ok(()) };
+        if self.has_unnamed_snapshots(row.volume) {
+            let reason = self.describe_blocker(&Blocker::Pending);
+            return Err(AdminRefusal::Frozen { name: self.branch_name(branch), reason });
+        }
         if !self.is_frozen(branch) {
             return Ok(());
         }
@@ -175,14 +182,17 @@ impl MetaState {
     /// reveal clones.
     pub(crate) fn check_inventory_complete(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
         let waits = |b: &BranchId| {
-            self.is_frozen(*b) && matches!(self.reconstruct(*b), Err(Blocker::Drives(_) | Blocker::Pending))
+            self.unnamed.contains_key(b)
+                || (self.is_frozen(*b)
+                    && matches!(self.reconstruct(*b), Err(Blocker::Drives(_) | Blocker::Pending)))
         };
         self.branches_of(volume).find(waits).map_or(Ok(()), |b| self.check_not_frozen(b))
     }
     /// Returns whether any branch of the volume is frozen. Such a volume is not purged automatically: it may
     /// have been restored from the trash after the backup, and be stored on drives that are offline.
+    /// A volume also counts while the backlog is correcting its snapshots.
     pub fn has_frozen(&self, volume: VolumeId) -> bool {
-        self.branches_of(volume).any(|b| self.is_frozen(b))
+        self.branches_of(volume).any(|b| self.is_frozen(b)) || self.has_unnamed_snapshots(volume)
     }
     /// Returns whether the lost metadata may have allocated the incarnation. Such a replica must not be
     /// treated as an orphan.

@@ -15,8 +15,8 @@ use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::LINEAGE_BITS;
 use proto::pages::PAGE_CHUNKS;
 use proto::{
-    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Geometry, Member,
-    MemberState, NodeId, Relink, VolumeLabel,
+    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations, Geometry,
+    Member, MemberState, NodeId, Relink, VolumeLabel,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -316,6 +316,12 @@ impl MetaState {
             backup: Vec::new(),
             replicas: Vec::new(),
         })
+    }
+
+    /// Returns the snapshots of the backup that have been deleted since, or `None` while inventories are missing.
+    pub(super) fn reported_deletions(&self, branch: BranchId) -> Option<Generations> {
+        let sources = self.sources(branch).ok()?;
+        Some(self.deleted_snapshots(branch, sources.newest_list()?))
     }
 
     /// Adds its next page to an unfinished draft, and returns the number of visited chunks. Fails if the branch is

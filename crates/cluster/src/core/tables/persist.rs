@@ -164,6 +164,11 @@ impl MetaState {
         if self.frozen.keys().any(|b| !self.branches.contains_key(b)) {
             return Err(LoadError::Inconsistent("a frozen branch does not exist"));
         }
+        for (branch, row) in &self.unnamed {
+            if !self.branches.contains_key(branch) || row.generations().is_none() {
+                return Err(LoadError::Inconsistent("unnamed snapshots have no branch, or malformed ranges"));
+            }
+        }
         for (branch, cursor) in &self.readdressing {
             if self.chunks.get(branch).is_none_or(|chunks| cursor.page >= chunks.pages()) {
                 return Err(LoadError::Inconsistent("the move of a drive continues at a missing page"));

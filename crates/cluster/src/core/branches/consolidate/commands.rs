@@ -52,6 +52,7 @@ impl MetaState {
             && self.index.forks.get(&(branch, generation)).is_some_and(|forks| forks.len() == 1)
             && self.retained(branch).last() == Some(generation)
             && !self.is_frozen(branch)
+            && !self.unnamed.contains_key(&branch)
             && self.found_forks(branch, None).is_empty()
     }
 

@@ -8,7 +8,7 @@ use crate::{AdminRefusal, MetaState};
 use proto::MemberState::{self, InSync, Stale};
 use proto::control::{SessionKind, VolumeRef};
 use proto::inventory::{BranchInventory, REPLICAS_MAX, split_into_parts};
-use proto::{BranchId, ClusterId, MountId, NodeId};
+use proto::{BranchId, ClusterId, Generation, Generations, MountId, NodeId};
 
 fn report(world: &mut World, n: u32, inventory: Vec<BranchInventory>) {
     let all = split_into_parts(inventory, REPLICAS_MAX);
@@ -201,5 +201,43 @@ fn a_new_inventory_does_not_mix_with_one_that_is_being_dropped() {
     while world.step_backlog() {}
     assert_eq!(world.state.found_by_drive()[&drive_of(1)], 2);
     assert_eq!(world.state.garbage_count(drive_of(1)), 0);
+    world.compare();
+}
+
+#[test]
+fn a_replaced_history_is_installed_in_bounded_steps_and_always_retained_in_full() {
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    world.is_unchecked = true;
+    for number in 0..1440 {
+        world.snapshot(volume, &format!("s{number}")).unwrap();
+    }
+    let backup = world.state.clone();
+    for number in 1440..2880 {
+        world.snapshot(volume, &format!("s{number}")).unwrap();
+    }
+    let truth = restore(&mut world, &backup);
+    let kept = Generations::from_iter((1440..=2880).map(Generation));
+    world.longest_step = 0;
+    for n in 1..=3 {
+        let mut inventory = inventory_of(&truth, drive_of(n));
+        inventory[0].retention.retained.clone_from(&kept);
+        report(&mut world, n, inventory);
+    }
+    while world.state.is_frozen(branch) {
+        assert!(world.pending_lists().is_empty());
+        assert!(world.step_backlog());
+    }
+    assert_eq!(world.state.snapshot_count(volume), 257);
+    assert!(matches!(world.snapshot(volume, "new"), Err(AdminRefusal::Frozen { .. })));
+    world.restart();
+    loop {
+        assert_eq!(world.state.retention_list(branch, drive_of(1)).unwrap().retained, kept);
+        if !world.step_backlog() {
+            break;
+        }
+    }
+    assert!(world.longest_step < 4000, "{}", world.longest_step);
+    assert_eq!(world.state.snapshot_count(volume), 1441);
+    assert_eq!(world.snapshot_names(volume)[0], "s1439");
     world.compare();
 }
