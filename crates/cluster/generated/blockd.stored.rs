@@ -2580,6 +2580,38 @@ impl ::prost::Name for Staleness {
         "/blockd.stored.Staleness".into()
     }
 }
+/// The remaining work of a `StaleAccept`. Both lists of views are worked off from their ends.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Acceptance {
+    /// The volumes that cannot be used meanwhile.
+    #[prost(message, repeated, tag = "1")]
+    pub blocked: ::prost::alloc::vec::Vec<::proto::VolumeId>,
+    /// The drives that were down when the command was applied.
+    #[prost(message, repeated, tag = "2")]
+    pub down: ::prost::alloc::vec::Vec<::proto::DriveId>,
+    /// For each affected branch, the generation from which snapshots have yet to be marked.
+    #[prost(message, repeated, tag = "3")]
+    pub unmarked: ::prost::alloc::vec::Vec<ViewId>,
+    /// The command's branches whose chunks have yet to be visited.
+    #[prost(message, repeated, tag = "4")]
+    pub incomplete: ::prost::alloc::vec::Vec<ViewId>,
+    /// The next page in the last of those branches.
+    #[prost(uint32, required, tag = "5")]
+    pub page: u32,
+    /// As in the command.
+    #[prost(uint64, optional, tag = "6")]
+    pub since_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Acceptance {
+    const NAME: &'static str = "Acceptance";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Acceptance".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Acceptance".into()
+    }
+}
 /// The lost blocks of one branch.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Damage {
@@ -2708,15 +2740,27 @@ impl ::prost::Name for NodeRejoin {
     }
 }
 /// Makes the most recent stale replica in-sync for each chunk of the volume whose in-sync replicas are all down.
-/// `fingerprint` is that of the plan which the administrator confirmed.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+/// The leader derives the fields from the plan that the administrator has confirmed.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StaleAccept {
     #[prost(message, required, tag = "1")]
     pub volume: ::proto::VolumeId,
+    /// A hash of the layouts of the lost chunks, and of the states of their drives.
     #[prost(uint64, required, tag = "2")]
-    pub fingerprint: u64,
+    pub basis: u64,
     #[prost(string, required, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    /// Each branch with lost chunks, and the oldest generation that an accepted replica may lack.
+    #[prost(message, repeated, tag = "4")]
+    pub incomplete: ::prost::alloc::vec::Vec<ViewId>,
+    /// When the first of those replicas became stale, in Unix milliseconds, if that is known for all of them.
+    #[prost(uint64, optional, tag = "5")]
+    pub since_ms: ::core::option::Option<u64>,
+    /// The numbers of lost chunks and of affected snapshots, for the event log.
+    #[prost(uint64, required, tag = "6")]
+    pub chunks: u64,
+    #[prost(uint64, required, tag = "7")]
+    pub snapshots: u64,
 }
 impl ::prost::Name for StaleAccept {
     const NAME: &'static str = "StaleAccept";

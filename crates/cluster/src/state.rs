@@ -22,9 +22,10 @@ use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
 use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
 use crate::stored::{
-    AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DrivePlacement, FoundDrop, FoundPage, Frozen,
-    GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery, RemovedDrive, RewindPoint,
-    ScheduleRun, Settings, StalenessPage, Trashed, UnnamedSnapshots, Unswept, Volume, VolumePlacement,
+    Acceptance, AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DrivePlacement, FoundDrop,
+    FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery,
+    RemovedDrive, RewindPoint, ScheduleRun, Settings, StalenessPage, Trashed, UnnamedSnapshots, Unswept,
+    Volume, VolumePlacement,
 };
 use proto::access::AccessList;
 use proto::control::MetaResponse;
@@ -72,6 +73,7 @@ schema::tables! {
         pub(crate) damage: Table<BranchId, Damage>,
         /// Since when each stale replica has been stale, by branch and page of chunks.
         pub(crate) staleness: Table<(BranchId, u32), StalenessPage>,
+        pub(crate) acceptances: Table<VolumeId, Acceptance>,
         /// Replicas that drives still have to erase, by drive, branch and page of chunks.
         pub(crate) garbage: ItemTable<(DriveId, BranchId, u32), GarbagePage>,
         pub(crate) unswept: Table<BranchId, Unswept>,

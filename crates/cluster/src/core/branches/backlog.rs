@@ -1,6 +1,5 @@
-//! Continues the passes over chunks that are too long for one command: after a drive was moved or rolled back
-//! (`core/membership/drive_move.rs` and `demotion.rs`), and after a metadata restore (`core/recovery/examine.rs` and
-//! `drops.rs`).
+//! Continues the passes over chunks and snapshots that are too long for one command: after a drive was moved, rolled back
+//! or removed (`core/membership/`), and after a metadata restore or the acceptance of stale replicas (`core/recovery/`).
 //!
 //! The command that causes the work takes the first step, which is enough for small volumes. The leader proposes a
 //! [`BacklogStep`] for each further one. All progress is in stored rows, so a new leader or a restarted metad continues
@@ -28,6 +27,7 @@ impl MetaState {
     /// Returns the command that continues the backlog, unless that is empty.
     pub(crate) fn next_backlog_step(&self) -> Option<BacklogStep> {
         let has_work = !self.readdressing.is_empty()
+            || !self.acceptances.is_empty()
             || !self.demotions.is_empty()
             || !self.found_drops.is_empty()
             || !self.unnamed.is_empty()
@@ -39,12 +39,14 @@ impl MetaState {
     pub(crate) fn work_on_backlog(&mut self, at: u64) {
         let mut visited = 0;
         while visited < STEP_CHUNKS {
+            // An acceptance needs the rows of all snapshots, and the configurations as they were at its command.
             // Examinations come last, because the other passes change the rows from which branches are reconstructed.
             let cost = self
-                .readdress_next(at)
+                .name_next_snapshots(at)
+                .or_else(|| self.accept_next(at))
+                .or_else(|| self.readdress_next(at))
                 .or_else(|| self.demote_next(at))
                 .or_else(|| self.drop_next_found())
-                .or_else(|| self.name_next_snapshots(at))
                 .or_else(|| self.examine_next(at));
             let Some(chunks) = cost else { break };
             visited += chunks.max(VISIT_MIN);

@@ -186,6 +186,9 @@ impl MetaState {
         {
             return MetaResponse::Refused(MetaRefusal::Frozen);
         }
+        if self.is_accepting_stale(id) {
+            return MetaResponse::Refused(MetaRefusal::NotReady);
+        }
         let readable = |s: &Snapshot| s.state() == SnapshotState::Sealed && !s.is_hidden();
         let found = self.snapshot_named(id, snapshot).filter(|(_, s)| readable(s));
         let Some(((branch, generation), s)) = found else {

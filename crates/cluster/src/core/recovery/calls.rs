@@ -4,7 +4,7 @@ use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::registry::{Context, Registry, View};
-use crate::stored::{Adopt, Discard, DriveLost, StaleAccept};
+use crate::stored::{Adopt, Discard, DriveLost};
 use proto::{BranchId, DriveId};
 use schema::{rpc, v1};
 
@@ -76,7 +76,7 @@ fn accept_stale(
     request: v1::AcceptStaleRequest,
 ) -> Result<Reply<v1::Done>> {
     let volume = cx.core.volume_with_lost_replicas(cx.state, request.name)?;
-    Ok(Reply::propose(StaleAccept { volume, fingerprint: request.fingerprint, reason: request.reason }))
+    Ok(Reply::propose(cx.state.stale_command(volume, request.fingerprint, request.reason)?))
 }
 
 fn verify(

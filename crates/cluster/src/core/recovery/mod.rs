@@ -45,7 +45,7 @@ use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::limits::LINEAGE_BITS;
 use proto::work::Unit;
 use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, NodeId, VolumeId};
-use schema::refusal::AdminRefusal;
+use schema::refusal::{AdminRefusal, RecordRefusal};
 use schema::v1::Relative;
 use std::collections::BTreeSet;
 
@@ -169,6 +169,10 @@ impl MetaState {
     /// Refuses a branch that is frozen, or whose volume's snapshots the backlog is still correcting.
     pub(crate) fn check_not_frozen(&self, branch: BranchId) -> Result<(), AdminRefusal> {
         let Some(row) = self.branches.get(&branch) else { return Ok(()) };
+        if self.is_accepting_stale(row.volume) {
+            let reason = "being switched to stale replicas; try again in a few seconds".to_owned();
+            return Err(RecordRefusal::Held { name: self.branch_name(branch), reason }.into());
+        }
         if self.has_unnamed_snapshots(row.volume) {
             let reason = self.describe_blocker(&Blocker::Pending);
             return Err(AdminRefusal::Frozen { name: self.branch_name(branch), reason });
@@ -192,7 +196,9 @@ impl MetaState {
     /// have been restored from the trash after the backup, and be stored on drives that are offline.
     /// A volume also counts while the backlog is correcting its snapshots.
     pub fn has_frozen(&self, volume: VolumeId) -> bool {
-        self.branches_of(volume).any(|b| self.is_frozen(b)) || self.has_unnamed_snapshots(volume)
+        self.branches_of(volume).any(|b| self.is_frozen(b))
+            || self.has_unnamed_snapshots(volume)
+            || self.is_accepting_stale(volume)
     }
     /// Returns whether the lost metadata may have allocated the incarnation. Such a replica must not be
     /// treated as an orphan.

@@ -67,6 +67,8 @@ impl MetaState {
         while self.found_pages.pop_first().is_some() {}
         self.found_drops.retain(|_, _| false);
         self.unexamined.retain(|_, _| false);
+        // The inventories decide the chunks from here on, as with a backup from before the acceptance.
+        self.acceptances.retain(|_, _| false);
         self.forget_drafts();
         for branch in self.branches.keys() {
             self.frozen.insert(*branch, Frozen { since_ms: at_ms });

@@ -161,6 +161,10 @@ impl MetaState {
             // The session would know two nodes for a moved drive. Its node retries, and its guest keeps its claim.
             return refused(MetaRefusal::NotReady);
         }
+        if self.is_accepting_stale(self.branches[&branch].volume) {
+            // The session could write to a lost replica that has returned, and is about to be given up.
+            return refused(MetaRefusal::NotReady);
+        }
         // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
         if request.kind == SessionKind::Guest && !self.is_live(branch) {
             return refused(MetaRefusal::NoSuchVolume);

@@ -26,7 +26,8 @@ fn accepted_replica_is_served_and_copied_and_the_lost_ones_are_erased() {
     assert!(cluster.result(1, blocked).is_none(), "a stale replica never serves by itself");
 
     let fingerprint = cluster.metad.state.stale_plan(volume).unwrap().fingerprint;
-    cluster.metad.apply(stored::StaleAccept { volume, fingerprint, reason: "test".into() });
+    let accept = cluster.metad.state.stale_command(volume, fingerprint, "test".into()).unwrap();
+    cluster.metad.apply(accept);
     assert!(
         matches!(cluster.wait(1, blocked, Span::secs(5)), Err(GuestError::Io)),
         "the old guest is fenced"

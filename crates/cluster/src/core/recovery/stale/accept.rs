@@ -3,12 +3,24 @@
 //! This is the only command that gives up acknowledged, flushed writes. Nothing that has seen those writes may
 //! continue unaware: guests are fenced, and snapshots get another name and ID. The lost replicas leave their
 //! configurations, so they are erased if they return. See `docs/internals/consistency.md#accepting-a-stale-replica`.
+//!
+//! Only the leader visits all chunks at once, to compare them with the confirmed plan. Its command fences the guests,
+//! *blocks* the affected volumes, and leaves the rest to the backlog: first the snapshots, and then the chunks. The result
+//! is that of a single command:
+//!
+//! - A blocked volume gets no session, snapshot reader, snapshot, clone or rollback. The other passes of the backlog wait.
+//!   Its lost chunks therefore change only here.
+//! - Each step judges drives by their state at the command. A lost drive that returns half-way is given up all the same.
+//! - The block and the progress are one stored row, from which a new leader or a restarted metad continues.
 
+use crate::core::branches::backlog::{SNAPSHOT_BATCH, SNAPSHOT_COST};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
-use crate::stored::{SnapshotState, StaleAccept, Staleness};
+use crate::stored::{Acceptance, SnapshotState, StaleAccept, Staleness, ViewId};
 use proto::limits::NAME_MAX;
+use proto::work::Unit;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Generation, Member, MemberState,
     ReplicaLocation, VolumeId,
@@ -44,18 +56,62 @@ impl Choice {
 
 /// Hashes the replicas that are accepted, and the configurations in which they were last in-sync.
 fn fingerprint(choices: &[Choice]) -> u64 {
+    hash(choices.iter().flat_map(|c| [c.accepted.incarnation.0, c.staleness.configuration.0]))
+}
+
+fn hash(words: impl IntoIterator<Item = u64>) -> u64 {
     /// The 64-bit FNV prime.
     const PRIME: u64 = 0x100_0000_01b3;
-    let words = choices.iter().flat_map(|c| [c.accepted.incarnation.0, c.staleness.configuration.0]);
-    words.fold(1, |hash, word| (hash ^ word).wrapping_mul(PRIME))
+    words.into_iter().fold(1, |hash, word| (hash ^ word).wrapping_mul(PRIME))
+}
+
+/// Returns whether all in-sync replicas of a chunk are on the drives that are `down`.
+fn is_lost(config: &Configuration, down: &[DriveId]) -> bool {
+    config.number > ConfigNumber(0) && config.in_sync().all(|m| down.contains(&m.location.drive))
+}
+
+/// Returns the branches of the choices, each with the oldest generation that an accepted replica may lack.
+fn incomplete_views(choices: &[Choice]) -> Vec<ViewId> {
+    let oldest = |of_branch: &[Choice]| {
+        let generation = of_branch.iter().map(|choice| choice.incomplete_from).min()?;
+        Some(ViewId { branch: of_branch[0].branch, generation })
+    };
+    choices.chunk_by(|left, right| left.branch == right.branch).filter_map(oldest).collect()
 }
 
 impl MetaState {
     /// Returns the chunks of a branch whose in-sync replicas are all on drives that are down.
     fn lost_chunks(&self, branch: BranchId) -> impl Iterator<Item = (ChunkIndex, Configuration)> {
-        self.chunks[&branch].iter().filter(|(_, config)| {
-            config.number > ConfigNumber(0) && config.in_sync().all(|m| self.drive_down(m.location.drive))
-        })
+        let down = self.down_drives_of(self.branches[&branch].volume);
+        self.chunks[&branch].iter().filter(move |(_, config)| is_lost(config, &down))
+    }
+
+    /// Returns the drives that have replicas of the volume and are down or unknown.
+    fn down_drives_of(&self, volume: VolumeId) -> Vec<DriveId> {
+        let drives =
+            self.branches_of(volume).flat_map(|branch| self.drives_of(branch)).map(|(drive, _)| drive);
+        BTreeSet::from_iter(drives).into_iter().filter(|drive| self.drive_down(*drive)).collect()
+    }
+
+    /// Hashes the layouts of the lost chunks and the states of their drives. It visits no chunk, so that the command can
+    /// notice changes since its proposal.
+    fn loss_basis(&self, volume: VolumeId) -> u64 {
+        let down = self.down_drives_of(volume);
+        let mut words = Vec::new();
+        for branch in self.branches_of(volume) {
+            for (layout, chunks) in self.index.layouts.of(branch) {
+                let config = layout.example();
+                if !is_lost(&config, &down) {
+                    continue;
+                }
+                words.extend([branch.0, u64::from(self.branches[&branch].parent_linked), u64::from(chunks)]);
+                for member in &config.members {
+                    let drive = member.location.drive;
+                    words.extend([drive.0, u64::from(member.in_sync()), u64::from(down.contains(&drive))]);
+                }
+            }
+        }
+        hash(words)
     }
 
     /// Returns the drives of the in-sync replicas that the command would give up.
@@ -84,9 +140,15 @@ impl MetaState {
     }
 
     /// Chooses the most recent stale replica on a drive that is up.
-    fn choose(&self, branch: BranchId, chunk: ChunkIndex, old: &Configuration) -> Option<Choice> {
+    fn choose(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        old: &Configuration,
+        down: &[DriveId],
+    ) -> Option<Choice> {
         let stale = || old.members.iter().filter_map(|m| Some((m, self.staleness_of(branch, chunk, m)?)));
-        let usable = stale().filter(|(member, _)| !self.drive_down(member.location.drive));
+        let usable = stale().filter(|(member, _)| !down.contains(&member.location.drive));
         let (accepted, staleness) = usable.max_by_key(|(_, staleness)| staleness.configuration)?;
         let newer =
             stale().filter(|(_, other)| other.configuration > staleness.configuration).map(|(m, _)| m);
@@ -102,15 +164,22 @@ impl MetaState {
         })
     }
 
-    /// Returns the volume's name and a choice for each of its lost chunks.
-    fn choose_all(&self, volume: VolumeId) -> Result<(String, Vec<Choice>), AdminRefusal> {
+    /// Returns the name of a volume, unless it is frozen or blocked.
+    fn acceptable_name(&self, volume: VolumeId) -> Result<String, AdminRefusal> {
         let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume.to_string() };
         let name = self.any_volume(volume).ok_or_else(not_found)?.name.clone();
+        self.branches_of(volume).try_for_each(|branch| self.check_not_frozen(branch))?;
+        Ok(name)
+    }
+
+    /// Returns the volume's name and a choice for each of its lost chunks.
+    fn choose_all(&self, volume: VolumeId) -> Result<(String, Vec<Choice>), AdminRefusal> {
+        let name = self.acceptable_name(volume)?;
+        let down_drives = self.down_drives_of(volume);
         let mut choices = Vec::new();
         for branch in self.branches_of(volume) {
-            self.check_not_frozen(branch)?;
             for (chunk, config) in self.lost_chunks(branch) {
-                let Some(choice) = self.choose(branch, chunk, &config) else {
+                let Some(choice) = self.choose(branch, chunk, &config, &down_drives) else {
                     let down = config.members.iter().find(|m| self.staleness_of(branch, chunk, m).is_some());
                     let stale_on = down.map(|member| self.node_name(member.location.node));
                     return Err(AdminRefusal::NoStaleReplica {
@@ -131,12 +200,9 @@ impl MetaState {
 
     /// Returns the branches whose contents may change, each with the oldest generation that is affected. A clone is
     /// affected entirely if it inherits from such a generation.
-    fn affected_branches(&self, choices: &[Choice]) -> BTreeMap<BranchId, Generation> {
-        let mut affected: BTreeMap<BranchId, Generation> = BTreeMap::new();
-        for choice in choices {
-            let from = affected.entry(choice.branch).or_insert(choice.incomplete_from);
-            *from = choice.incomplete_from.min(*from);
-        }
+    fn affected_branches(&self, incomplete: &[ViewId]) -> BTreeMap<BranchId, Generation> {
+        let mut affected = BTreeMap::from_iter(incomplete.iter().map(|view| (view.branch, view.generation)));
+        Unit::Item.count(self.branches.len());
         // A clone has a higher ID than its parent, so one pass in order reaches all descendants.
         for (branch, row) in &self.branches {
             let inherits = row
@@ -173,7 +239,7 @@ impl MetaState {
                 _ => ranges.push(range),
             }
         }
-        let affected = self.affected_branches(&choices);
+        let affected = self.affected_branches(&incomplete_views(&choices));
         let snapshots = affected.iter().flat_map(|(branch, from)| self.snapshots_from(*branch, *from));
         Ok(v1::StalePlan {
             fingerprint: fingerprint(&choices),
@@ -181,6 +247,39 @@ impl MetaState {
             snapshots: snapshots.map(|(branch, generation)| self.snapshot_name(branch, generation)).collect(),
             volumes: affected.keys().filter(|b| self.is_named(**b)).map(|b| self.branch_name(*b)).collect(),
             parents: self.parents_with_lost_chunks(volume),
+        })
+    }
+
+    /// Returns the command that carries out the plan with the fingerprint `confirmed`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`MetaState::stale_plan`], and if the plan has changed.
+    pub fn stale_command(
+        &self,
+        volume: VolumeId,
+        confirmed: u64,
+        reason: String,
+    ) -> Result<StaleAccept, AdminRefusal> {
+        let (name, choices) = self.choose_all(volume)?;
+        if fingerprint(&choices) != confirmed {
+            return Err(AdminRefusal::Changed { name });
+        }
+        let incomplete = incomplete_views(&choices);
+        let affected = self.affected_branches(&incomplete);
+        let snapshots =
+            affected.iter().flat_map(|(branch, from)| self.snapshots_from(*branch, *from)).count() as u64;
+        // `None` sorts first, so one unknown time makes the result unknown.
+        let since_ms = choices.iter().map(|choice| choice.staleness.since_ms).min().flatten();
+        let chunks = choices.len() as u64;
+        Ok(StaleAccept {
+            volume,
+            basis: self.loss_basis(volume),
+            reason,
+            incomplete,
+            since_ms,
+            chunks,
+            snapshots,
         })
     }
 
@@ -260,31 +359,97 @@ impl Apply for StaleAccept {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let StaleAccept { volume, fingerprint: confirmed, ref reason } = *self;
-        let (name, choices) = state.choose_all(volume)?;
-        if fingerprint(&choices) != confirmed {
+        let StaleAccept { volume, since_ms, chunks, snapshots, .. } = *self;
+        let name = state.acceptable_name(volume)?;
+        if state.loss_basis(volume) != self.basis {
             return Err(AdminRefusal::Changed { name });
         }
-        let mut snapshots = 0;
-        let mut incomplete_points = Vec::new();
-        for (branch, from) in state.affected_branches(&choices) {
+        let down = state.down_drives_of(volume);
+        let mut pass =
+            Acceptance { down, incomplete: self.incomplete.clone(), since_ms, ..Acceptance::default() };
+        let affected = state.affected_branches(&self.incomplete);
+        for (branch, generation) in affected {
             state.fence_guests(at, branch);
-            incomplete_points.extend(state.points_of(branch).map(|(key, _)| key).filter(|key| key.1 >= from));
-            for key in state.snapshots_from(branch, from).collect::<Vec<_>>() {
-                state.mark_incomplete(at, key);
-                snapshots += 1;
-            }
+            pass.blocked.push(state.branches[&branch].volume);
+            pass.unmarked.push(ViewId { branch, generation });
         }
-        for of_branch in choices.chunk_by(|left, right| left.branch == right.branch) {
-            let changes = of_branch.iter().map(|choice| (choice.chunk, choice.configuration())).collect();
-            state.set_chunks(at, of_branch[0].branch, &changes);
-        }
-        state.drop_points(&incomplete_points);
-        // `None` sorts first, so one unknown time makes the result unknown.
-        let since_ms = choices.iter().map(|choice| choice.staleness.since_ms).min().flatten();
-        let chunks = choices.len() as u64;
-        let reason = reason.to_owned();
+        state.acceptances.insert(volume, pass);
+        state.work_on_backlog(at);
+        let reason = self.reason.clone();
         state.log_event(at, EventKind::StaleAccepted { name, chunks, since_ms, snapshots, reason });
         Ok(AdminResponse::Done)
+    }
+}
+
+impl MetaState {
+    /// Returns whether an unfinished [`StaleAccept`] blocks the volume.
+    pub(crate) fn is_accepting_stale(&self, volume: VolumeId) -> bool {
+        self.acceptances.values().any(|pass| pass.blocked.contains(&volume))
+    }
+
+    /// Continues the first unfinished [`StaleAccept`], if there is one. Returns the cost in chunks.
+    pub(crate) fn accept_next(&mut self, at: u64) -> Option<usize> {
+        let (volume, mut pass) = self.acceptances.pop_first()?;
+        let cost = if let Some(from) = pass.unmarked.pop() {
+            self.mark_batch(at, from, &mut pass)
+        } else if let Some(view) = pass.incomplete.pop() {
+            self.accept_page(at, view, &mut pass)
+        } else {
+            // The leader's automatic work on these volumes has waited.
+            let branches = BTreeSet::from_iter(pass.blocked.iter().flat_map(|id| self.branches_of(*id)));
+            for branch in branches {
+                self.record_change(Change::Branch(branch));
+            }
+            return Some(0);
+        };
+        self.acceptances.insert(volume, pass);
+        Some(cost)
+    }
+
+    /// Marks a batch of snapshots as incomplete, and drops the rewind points among them.
+    fn mark_batch(&mut self, at: u64, from: ViewId, pass: &mut Acceptance) -> usize {
+        let views = (from.branch, from.generation)..=(from.branch, Generation(u32::MAX));
+        let mut batch =
+            Vec::from_iter(self.snapshots.range(views).map(|(key, _)| *key).take(SNAPSHOT_BATCH + 1));
+        if let Some(&(branch, generation)) = batch.get(SNAPSHOT_BATCH) {
+            pass.unmarked.push(ViewId { branch, generation });
+            batch.truncate(SNAPSHOT_BATCH);
+        }
+        // All of them are sealed, because the fence has aborted any seal.
+        let mut points = Vec::new();
+        for &key in &batch {
+            if self.is_rewind_point(key) {
+                points.push(key);
+            } else if !self.snapshots[&key].is_hidden() {
+                self.mark_incomplete(at, key);
+            }
+        }
+        self.drop_points(&points);
+        batch.len() * SNAPSHOT_COST
+    }
+
+    fn accept_page(&mut self, at: u64, view: ViewId, pass: &mut Acceptance) -> usize {
+        // The branch may have been erased.
+        let configs = self.chunks.get(&view.branch).map(|chunks| chunks.page(pass.page)).unwrap_or_default();
+        if configs.is_empty() {
+            pass.page = 0;
+            return 0;
+        }
+        let mut changes = BTreeMap::new();
+        for (chunk, config) in configs.iter().filter(|(_, config)| is_lost(config, &pass.down)) {
+            // Changes between the proposal and the command could have cancelled out in the basis. A chunk then stays lost
+            // rather than go back further than the administrator has confirmed.
+            if let Some(choice) = self.choose(view.branch, *chunk, config, &pass.down)
+                && choice.incomplete_from >= view.generation
+                && choice.staleness.since_ms >= pass.since_ms
+            {
+                changes.insert(*chunk, choice.configuration());
+            }
+        }
+        self.set_chunks(at, view.branch, &changes);
+        pass.page += 1;
+        pass.incomplete.push(view);
+        // Storing the changes decodes the page again.
+        2 * configs.len()
     }
 }

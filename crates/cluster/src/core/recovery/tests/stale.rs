@@ -3,7 +3,7 @@
 use crate::stored::{DetachParent, Flatten, NodeRemove, StaleAccept, VolumeCreate};
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, Op};
+use crate::{AdminRefusal, AdminResponse};
 use errors::ErrorCode;
 use proto::MemberState::{self, InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
@@ -15,13 +15,14 @@ fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {
     world.state.stale_plan(volume).expect("there is a plan")
 }
 
-fn accept_op(volume: VolumeId, fingerprint: u64) -> Op {
-    StaleAccept { volume, fingerprint, reason: "fire".into() }.into()
+fn accept_op(world: &World, volume: VolumeId) -> StaleAccept {
+    let fingerprint = plan(world, volume).fingerprint;
+    world.state.stale_command(volume, fingerprint, "fire".into()).expect("the plan is current")
 }
 
 fn accept(world: &mut World, volume: VolumeId) {
-    let fingerprint = plan(world, volume).fingerprint;
-    assert_eq!(world.admin(accept_op(volume, fingerprint)), Ok(AdminResponse::Done));
+    let op = accept_op(world, volume);
+    assert_eq!(world.admin(op), Ok(AdminResponse::Done));
 }
 
 fn members(world: &World, branch: BranchId, chunk: u32) -> Vec<(u32, MemberState)> {
@@ -82,7 +83,7 @@ fn most_recent_stale_replica_of_each_lost_chunk_is_accepted() {
     drop_replicas(&mut world, branch, &[(0, 2), (0, 3), (1, 3), (1, 2), (2, 3)]);
     let guest = world.epoch(branch).0;
     let nothing_lost = AdminRefusal::NothingLost { name: "v".into(), parent: None };
-    assert_eq!(world.admin(accept_op(volume, 1)), Err(nothing_lost));
+    assert_eq!(world.state.stale_command(volume, 1, String::new()), Err(nothing_lost));
     world.down(1);
     let shown = plan(&world, volume);
     let ranges: Vec<_> =
@@ -136,8 +137,11 @@ fn confirmation_does_not_cover_a_different_choice() {
     drop_replicas(&mut world, branch, &[(0, 3), (0, 2)]);
     world.down(1);
     let confirmed = plan(&world, volume).fingerprint;
+    let proposed = accept_op(&world, volume);
     world.down(2);
-    assert_eq!(world.admin(accept_op(volume, confirmed)), err_changed("v"));
+    let changed = AdminRefusal::Changed { name: "v".into() };
+    assert_eq!(world.state.stale_command(volume, confirmed, String::new()), Err(changed));
+    assert_eq!(world.admin(proposed), err_changed("v"));
     accept(&mut world, volume);
     assert_eq!(members(&world, branch, 0), [(3, InSync)], "the newer stale replica is given up too");
 }
@@ -239,4 +243,39 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
         v1::AcceptStaleRequest { name: "v".into(), fingerprint, reason: "r".into(), ..Default::default() };
     assert_eq!(fleet.call(rpc::AcceptStale, request), Ok(v1::Done {}));
     assert_eq!(fleet.show("v").state(), v1::VolumeState::Degraded);
+}
+
+#[test]
+fn a_large_old_volume_is_blocked_and_accepted_in_bounded_steps_although_a_lost_drive_returns() {
+    let (mut world, volume, branch) = World::with_fragmented_volume(6144);
+    let guest = world.guest(branch, 5).epoch;
+    world.drop_all_members(branch, 3);
+    world.detach(branch, guest);
+    for number in 0..1440 {
+        world.snapshot(volume, &format!("s{number}")).unwrap();
+    }
+    for node in [1, 2, 4] {
+        world.down(node);
+    }
+    world.longest_step = 0;
+    accept(&mut world, volume);
+    assert!(world.state.snapshot_named(volume, "s256").is_some(), "the command marks only one batch");
+    world.up(1, 1);
+    world.restart();
+    let not_ready = MetaResponse::Refused(MetaRefusal::NotReady);
+    while world.state.next_backlog_step().is_some() {
+        assert_eq!(world.attach(branch, 5, SessionKind::Guest), not_ready);
+        assert_eq!(world.state.find_snapshot("v", "s0.incomplete", None), not_ready);
+        assert_eq!(world.snapshot(volume, "new").unwrap_err().code(), ErrorCode::VOLUME_HELD);
+        world.step_backlog();
+    }
+    assert!(world.longest_step < 20_000, "{}", world.longest_step);
+    assert!(world.snapshot_names(volume).iter().all(|name| name.matches(".incomplete").count() == 1));
+    for (_, config) in world.state.chunks(branch).unwrap().iter() {
+        assert_eq!(states(&config), [InSync]);
+    }
+    assert_eq!(world.state.replicas_on(drive_of(3)), 6144);
+    assert!(is_superseded(&world.resume(branch, 5, guest.0)));
+    world.guest(branch, 5);
+    world.compare();
 }

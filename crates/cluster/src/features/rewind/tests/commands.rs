@@ -4,7 +4,7 @@ use crate::Op;
 use crate::features::rewind;
 use crate::stored::{
     ForkPoint, HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, IdlePoint, Rewind, RewindItem, Sealed,
-    StaleAccept, ViewId,
+    ViewId,
 };
 use crate::testing::*;
 use proto::{BranchId, MemberState, SnapshotId};
@@ -110,7 +110,8 @@ fn accepting_a_stale_replica_drops_the_points_that_it_lacks() {
     assert_eq!(world.retained(branch), [1, 2]);
     world.down(1);
     let fingerprint = world.state.stale_plan(volume).unwrap().fingerprint;
-    world.admin(StaleAccept { volume, fingerprint, reason: "fire".into() }).unwrap();
+    let accept = world.state.stale_command(volume, fingerprint, "fire".into()).unwrap();
+    world.admin(accept).unwrap();
     assert_eq!(world.retained(branch), [1]);
 }
 
