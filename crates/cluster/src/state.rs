@@ -76,6 +76,8 @@ schema::tables! {
         pub(crate) acceptances: Table<VolumeId, Acceptance>,
         /// Replicas that drives still have to erase, by drive, branch and page of chunks.
         pub(crate) garbage: ItemTable<(DriveId, BranchId, u32), GarbagePage>,
+        /// The removed drives that may still have pages in `garbage`.
+        pub(crate) garbage_drops: Table<DriveId, RemovedDrive>,
         pub(crate) unswept: Table<BranchId, Unswept>,
         /// The branches whose configurations may still name the previous node of a moved drive.
         pub(crate) readdressing: Table<BranchId, PageCursor>,

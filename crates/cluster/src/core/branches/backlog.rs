@@ -28,6 +28,7 @@ impl MetaState {
     pub(crate) fn next_backlog_step(&self) -> Option<BacklogStep> {
         let has_work = !self.readdressing.is_empty()
             || !self.acceptances.is_empty()
+            || !self.garbage_drops.is_empty()
             || !self.demotions.is_empty()
             || !self.found_drops.is_empty()
             || !self.unnamed.is_empty()
@@ -47,6 +48,7 @@ impl MetaState {
                 .or_else(|| self.readdress_next(at))
                 .or_else(|| self.demote_next(at))
                 .or_else(|| self.drop_next_found())
+                .or_else(|| self.forget_next_garbage())
                 .or_else(|| self.examine_next(at));
             let Some(chunks) = cost else { break };
             visited += chunks.max(VISIT_MIN);

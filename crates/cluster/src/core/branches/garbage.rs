@@ -13,8 +13,9 @@ use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::core::tables::page_of;
 use crate::state::MetaState;
-use crate::stored::{GarbagePage, ReplicaId, ReplicasDeleted, Sweep, Unswept};
+use crate::stored::{GarbagePage, RemovedDrive, ReplicaId, ReplicasDeleted, Sweep, Unswept};
 use proto::control::StoredReplica;
+use proto::pages::PAGE_CHUNKS;
 use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, ReplicaLocation};
 use std::collections::BTreeSet;
 
@@ -143,7 +144,9 @@ impl MetaState {
         let mut drives = BTreeSet::new();
         let mut from = (DriveId(0), BranchId(0), 0);
         while let Some((key, _)) = self.garbage.range(from..).next() {
-            drives.insert(key.0);
+            if !self.garbage_drops.contains_key(&key.0) {
+                drives.insert(key.0);
+            }
             let Some(next) = key.0.0.checked_add(1) else { break };
             from = (DriveId(next), BranchId(0), 0);
         }
@@ -177,13 +180,24 @@ impl MetaState {
         queued.chain(unswept.map(|count| u64::from(*count))).sum()
     }
 
-    /// Drops the deletion queue of a removed drive.
-    pub(crate) fn forget_garbage(&mut self, drive: DriveId) {
+    /// Drops the first pages of a removed drive's deletion queue, and leaves the others to the backlog. They have no
+    /// effect meanwhile, because the drive gets no orders and its ID is never accepted again.
+    pub(crate) fn forget_garbage(&mut self, drive: DriveId, removal: RemovedDrive) {
         let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
-        let keys: Vec<_> = self.garbage.range(range).map(|(k, _)| *k).collect();
+        let keys: Vec<_> = self.garbage.range(range).map(|(k, _)| *k).take(SWEEP_PAGES).collect();
+        if keys.len() == SWEEP_PAGES {
+            self.garbage_drops.insert(drive, removal);
+        }
         for key in keys {
             self.garbage.remove(&key);
         }
+    }
+
+    /// Continues to drop the queue of a removed drive, if there is one. Returns the cost in chunks.
+    pub(crate) fn forget_next_garbage(&mut self) -> Option<usize> {
+        let (drive, removal) = self.garbage_drops.pop_first()?;
+        self.forget_garbage(drive, removal);
+        Some(SWEEP_PAGES * PAGE_CHUNKS as usize)
     }
 
     /// Returns the index of the last applied log entry.

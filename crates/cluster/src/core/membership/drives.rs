@@ -141,7 +141,7 @@ impl MetaState {
     pub(super) fn remove_drive(&mut self, at: u64, id: DriveId) {
         for slice in Vec::from_iter(self.slices_of(id)) {
             self.end_move(at, MoveKind::DrainDrive(slice), JobState::Done);
-            self.forget_garbage(slice);
+            self.forget_garbage(slice, RemovedDrive { removed_ms: at });
             self.drop_drive_lists(slice);
             self.forget_inventory(slice);
             self.forget_drive_pool(slice);

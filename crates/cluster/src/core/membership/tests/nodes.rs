@@ -333,3 +333,22 @@ fn a_moved_replica_leaves_a_node_that_has_another_one() {
     assert_eq!(world.admin(drive_move_op(3, 1, 3)), Ok(AdminResponse::Done));
     assert_eq!(world.states(branch, 0), [InSync, InSync, proto::MemberState::Leaving]);
 }
+
+#[test]
+fn the_deletion_queue_of_a_removed_drive_is_dropped_in_steps_across_a_restart() {
+    let (mut world, volume, _) = World::with_fragmented_volume(6144);
+    world.admin(crate::testing::delete_op(volume)).unwrap();
+    while let Some((branch, step)) = world.state.next_unswept() {
+        assert!(world.internal(crate::stored::Sweep { branch, step }));
+    }
+    world.down(1);
+    world.admin(NodeRemove { node: NodeId(1) }).unwrap();
+    assert!(!world.state.garbage_drives().contains(&drive_of(1)));
+    world.restart();
+    let mut remaining = vec![world.state.garbage_count(drive_of(1))];
+    while world.step_backlog() {
+        remaining.push(world.state.garbage_count(drive_of(1)));
+    }
+    assert_eq!(remaining, [5120, 3072, 1024, 0]);
+    world.compare();
+}
