@@ -89,8 +89,9 @@ impl Store {
 
                 // The holder of a lock will replace or free the layer that this write would use. A blocked
                 // request is validated again from the start, because the epoch may change while it waits.
-                if cx.intake.conflicts(&range) {
-                    cx.intake.block(BlockedRequest::Write(to.source, frame), range);
+                let awaits_epoch = cx.backlog.has_new_epoch(scope.branch);
+                if awaits_epoch || cx.intake.conflicts(&range) {
+                    cx.intake.block(BlockedRequest::Write(to.source, frame), range, awaits_epoch);
                 } else if record.kind == RecordKind::Zero {
                     self.admit_zero(to.source, range, record)?;
                 } else {

@@ -57,6 +57,14 @@ impl Backlog {
         self.branches.contains_key(&branch)
     }
 
+    /// Returns true if the branch's epoch has no place in the journal yet. Its writes and fetches are blocked meanwhile.
+    ///
+    /// Repairs and background work proceed. They restore, move or free content that is in the journal already, and could
+    /// as well have run before the epoch arrived.
+    pub fn has_new_epoch(&self, branch: BranchId) -> bool {
+        self.branches.get(&branch).is_some_and(|pending| pending.has_new_epoch)
+    }
+
     /// Returns the work of an existing branch, to which the caller can add.
     pub fn of(&mut self, branch: BranchId) -> &mut Pending {
         self.branches.entry(branch).or_default()
@@ -136,23 +144,18 @@ impl Context {
         }
     }
 
-    /// Queues the records that must precede a change to the blocks of a replica.
-    ///
-    /// Only new content must follow a new epoch. Background work moves or frees content that is in the journal already,
-    /// and could as well have run before the epoch arrived.
-    pub fn queue_records_before_data(&mut self, replica: ReplicaIndex, is_new_content: bool) {
+    /// Queues a replica's record, if it has changed, ahead of a change to the replica's blocks.
+    pub fn queue_record_before_data(&mut self, replica: ReplicaIndex) {
         if self.backlog.is_empty() {
             return;
         }
         let ReplicaRecord { branch, chunk, .. } = self.disk().records.replica(replica).record;
-        if is_new_content && self.backlog.branches.get(&branch).is_some_and(|pending| pending.has_new_epoch) {
-            // This is only a safeguard, because a session waits for the response to the request that brought its epoch.
-            self.queue_whole_backlog(branch);
-        } else if self.backlog.remove(branch, chunk) {
+        if self.backlog.remove(branch, chunk) {
             self.queue_slot(branch, self.disk().records.replica(replica).slot, Completion::None);
         }
     }
 
+    /// Empties the backlog of a branch. This is short only if the branch has few replicas.
     pub fn queue_whole_backlog(&mut self, branch: BranchId) {
         while self.backlog.contains(branch) {
             self.queue_backlog(branch, usize::MAX);
@@ -177,6 +180,9 @@ impl Context {
         } else if pending.has_new_epoch || !pending.responses.is_empty() {
             let slot = self.disk().records.branch(branch).expect("a deleted branch leaves the backlog").slot;
             self.queue_slot(branch, slot, Completion::AfterFlush(pending.responses));
+            if pending.has_new_epoch {
+                self.intake.end_epoch_wait(branch);
+            }
         }
     }
 

@@ -57,8 +57,7 @@ impl Context {
         );
 
         // A replay skips the entries of a replica whose record has not survived.
-        let is_new_content = !matches!(op.completion, Completion::Merged);
-        self.queue_records_before_data(op.replica, is_new_content);
+        self.queue_record_before_data(op.replica);
 
         // A fetch of a whole extent is journaled as a write, so the kind alone does not identify the sender.
         let from_session = matches!(op.raw.kind, KIND_WRITE | KIND_ZERO)
@@ -178,8 +177,7 @@ impl Context {
     }
 
     fn queue_markers(&mut self, slot: SlotIndex, change: MarkerChange) {
-        let is_new_content = change.version.is_some() && !change.moved;
-        self.queue_records_before_data(change.replica, is_new_content);
+        self.queue_record_before_data(change.replica);
 
         // The records have the change already, but the table gets it only when the entry is applied. The
         // count tells background work not to rely on the table's markers meanwhile.

@@ -2,7 +2,7 @@
 //!
 //! An operation can wait in three places: in the queue for the next batch, as a large write whose data is in
 //! flight, or blocked behind an extent lock. Large writes, merges and drops take such locks, because they
-//! replace or free a layer that other operations would use.
+//! replace or free a layer that other operations would use. A request is also blocked while its epoch is in the backlog.
 //!
 //! Operations are also counted by *admission period*. A flush request ends the current period, and the flush
 //! starts once every operation of that period has been applied or cancelled.
@@ -87,6 +87,8 @@ pub(crate) struct Blocked {
     pub request: BlockedRequest,
     pub range: ExtentRange,
     pub period: u64,
+    /// True until the record with the request's epoch has been queued.
+    awaits_epoch: bool,
 }
 
 impl Blocked {
@@ -292,10 +294,19 @@ impl Intake {
         }
     }
 
-    /// Parks a request until `range` has no conflicts.
-    pub fn block(&mut self, request: BlockedRequest, range: ExtentRange) {
+    /// Parks a request until `range` has no conflicts, and with `awaits_epoch` also until [`Intake::end_epoch_wait`].
+    pub fn block(&mut self, request: BlockedRequest, range: ExtentRange, awaits_epoch: bool) {
         let period = self.enter_period();
-        self.blocked.push_back(Blocked { request, range, period });
+        self.blocked.push_back(Blocked { request, range, period, awaits_epoch });
+    }
+
+    /// Lets the blocked requests of a branch follow the record with its new epoch.
+    pub fn end_epoch_wait(&mut self, branch: BranchId) {
+        Unit::Item.count(self.blocked.len());
+        for blocked in self.blocked.iter_mut().filter(|blocked| blocked.branch() == branch) {
+            blocked.awaits_epoch = false;
+            self.retry_blocked = true;
+        }
     }
 
     pub fn take_retry_request(&mut self) -> bool {
@@ -307,7 +318,9 @@ impl Intake {
     /// Those later requests must not block the admissible one a second time. The caller returns them with
     /// [`Intake::restore_blocked`] after admitting it.
     pub fn take_unblocked(&mut self, cursor: &mut usize) -> Option<(Blocked, VecDeque<Blocked>)> {
-        while self.conflicts_before(&self.blocked.get(*cursor)?.range, *cursor) {
+        while self.blocked.get(*cursor)?.awaits_epoch
+            || self.conflicts_before(&self.blocked[*cursor].range, *cursor)
+        {
             *cursor += 1;
         }
         Some((self.blocked.remove(*cursor)?, self.blocked.split_off(*cursor)))

@@ -81,8 +81,9 @@ impl Store {
         // A large write enters `attempt.written` only when its entry is queued, so the masks below would miss
         // one that still holds its lock.
         let range = ExtentRange::single(replica, extent);
-        if cx.intake.conflicts(&range) {
-            cx.intake.block(BlockedRequest::Fetch(fetched), range);
+        let awaits_epoch = cx.backlog.has_new_epoch(fetched.branch);
+        if awaits_epoch || cx.intake.conflicts(&range) {
+            cx.intake.block(BlockedRequest::Fetch(fetched), range, awaits_epoch);
             return Ok(());
         }
 

@@ -83,8 +83,10 @@ fn a_write_follows_the_record_of_its_epoch() {
     let scope = Scope { epoch: Epoch(2), ..scope_of(LARGE.0, 0) };
     bench.submit(101, scope, fence());
     bench.submit_write(scope, 1, 1, 0);
+    assert!(bench.store.extents(LARGE, CHUNK).is_empty(), "the write did not wait for the backlog");
     run_until(&mut bench, is_ack);
     bench.restart(false);
+    assert_eq!(bench.store.extents(LARGE, CHUNK), [(0, g(1))]);
     assert_eq!(bench.store.branch(LARGE).unwrap().epoch, Epoch(2));
 }
 
