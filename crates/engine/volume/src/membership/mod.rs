@@ -71,6 +71,9 @@ pub(crate) struct Membership {
     undecided: BTreeSet<ChunkIndex>,
     /// Chunks that may have a deficient in-sync replica.
     deficient: BTreeSet<ChunkIndex>,
+    /// Those of them in which such a replica may only have run out of space. The refused write stays in the window until
+    /// the replica is dropped or accepts a retry, so this set follows the writes and not the volume's size.
+    out_of_space: BTreeSet<ChunkIndex>,
     /// Chunks whose configuration is to be requested from metad, and the earliest time for that.
     to_look_up: BTreeSet<ChunkIndex>,
     look_up_after: Time,
@@ -386,6 +389,7 @@ impl Membership {
         // A replica that was already missing other data must not be forgiven when recovery restarts.
         replica.only_out_of_space |= !replica.deficient;
         replica.deficient = true;
+        self.out_of_space.insert(chunk);
         self.deficient.insert(chunk);
     }
 
@@ -402,14 +406,15 @@ impl Membership {
     /// without them and the refused writes will be sent again. The witnesses against them may be in doubt by
     /// now.
     pub fn forgive_out_of_space(&mut self) {
-        Unit::Chunk.count(self.chunks.len());
-        for index in &self.deficient {
+        Unit::Chunk.count(self.out_of_space.len());
+        self.out_of_space.retain(|index| {
             let chunk = &mut self.chunks[index.get()];
             // A replica whose drop has been proposed is outside the intersection, and keeps its mark.
             for slot in chunk.intersection.iter() {
                 chunk[slot].deficient &= !chunk[slot].only_out_of_space;
             }
-        }
+            chunk.replicas(chunk.in_sync).any(|replica| replica.deficient && replica.only_out_of_space)
+        });
     }
 
     /// Clears a replica's marks after its promotion. `episode` is the episode of doubt in which its resync
@@ -443,6 +448,7 @@ impl Membership {
         let drives: Vec<_> = chunk.replicas(chunk.in_sync).filter(|r| r.deficient).map(|r| r.drive).collect();
         if drives.is_empty() {
             self.deficient.remove(&index);
+            self.out_of_space.remove(&index);
         }
         drives
     }
@@ -467,6 +473,34 @@ mod tests {
     use super::*;
     use proto::work::Work;
     use proto::{ConfigNumber, Incarnation, NodeId, ReplicaLocation};
+
+    #[test]
+    fn a_restart_of_recovery_visits_only_the_chunks_with_refused_writes() {
+        let location = ReplicaLocation { node: NodeId(1), drive: DriveId(1), incarnation: Incarnation(1) };
+        let member = Member { location, state: MemberState::InSync };
+        let configuration =
+            Configuration { number: ConfigNumber(1), members: [member].into_iter().collect() };
+        let mut members = Membership::default();
+        let mut peers = Peers::default();
+        for chunk in (0..6144).map(ChunkIndex) {
+            members.adopt(&mut peers, Time::ZERO, chunk, &configuration);
+            let slot = members[chunk].in_sync.iter().next().unwrap();
+            // The session derives this set after it has adopted a configuration.
+            members.chunks[chunk.get()].intersection = SlotSet::of(slot);
+            if chunk.0 > 0 {
+                members.mark_deficient(chunk, slot);
+            }
+            if chunk.0 < 2 {
+                members.mark_out_of_space(chunk, slot);
+            }
+        }
+        for expected in [2, 0] {
+            let ((), work) = Work::measure(|| members.forgive_out_of_space());
+            assert_eq!(work.total(), expected);
+        }
+        assert!(members.deficient_drives(ChunkIndex(0)).is_empty());
+        assert_eq!(members.deficient_drives(ChunkIndex(1)).len(), 1, "this replica lacks other data too");
+    }
 
     #[test]
     fn a_move_makes_configurations_unsent_without_visiting_them() {
