@@ -368,6 +368,10 @@ impl Apply for StaleAccept {
         let mut pass =
             Acceptance { down, incomplete: self.incomplete.clone(), since_ms, ..Acceptance::default() };
         let affected = state.affected_branches(&self.incomplete);
+        // A frozen clone cannot be fenced, because its reconstruction compares its epoch with those on the drives.
+        if let Some(frozen) = affected.keys().find(|branch| state.is_frozen(**branch)) {
+            state.check_not_frozen(*frozen)?;
+        }
         for (branch, generation) in affected {
             state.fence_guests(at, branch);
             pass.blocked.push(state.branches[&branch].volume);

@@ -87,7 +87,7 @@ fn restore_current(world: &mut World) -> MetaState {
 }
 
 /// Reports `branches` as the whole inventory of node `n`'s drive.
-fn report_inventory(world: &mut World, n: u32, branches: Vec<BranchInventory>) -> MetaResponse {
+pub(super) fn report_inventory(world: &mut World, n: u32, branches: Vec<BranchInventory>) -> MetaResponse {
     report_with_mounts(world, n, vec![MountId(77)], branches)
 }
 /// Reports an inventory together with the given mount history.

@@ -1,5 +1,6 @@
 //! `recovery accept-stale`, which makes a stale replica in-sync after all in-sync replicas are lost.
 
+use super::restore::{inventory_of, report_inventory, restore};
 use crate::stored::{DetachParent, Flatten, NodeRemove, StaleAccept, VolumeCreate};
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::*;
@@ -173,6 +174,29 @@ fn later_snapshots_and_their_clones_are_marked_and_fenced() {
     assert!(list.incomplete.is_empty() && world.pending_lists().contains(&(drive_of(3), branch)));
     assert!(is_attached(&world.resume(intact, 4, guests[0])));
     assert!(is_superseded(&world.resume(changed, 4, guests[1])));
+}
+
+#[test]
+fn nothing_is_accepted_while_an_affected_clone_is_frozen() {
+    let (mut world, volume, branch) = World::with_volume(6, 16 * MIB);
+    drop_replicas(&mut world, branch, &[(0, 3)]);
+    world.snapshot(volume, "after").expect("sealed");
+    let (clone, frozen) = clone_on(&mut world, branch, 1, "c", [4, 5, 6]);
+    let backup = world.state.clone();
+    restore(&mut world, &backup);
+    for node in 1..=6 {
+        let mut inventory = inventory_of(&backup, drive_of(node));
+        inventory.retain(|found| found.branch != frozen);
+        report_inventory(&mut world, node, inventory);
+    }
+    world.up(3, 1);
+    let epoch = world.epoch(frozen);
+    let op = accept_op(&world, volume);
+    let refused = world.admin(op);
+    assert!(matches!(&refused, Err(AdminRefusal::Frozen { name, .. }) if name == "c"), "{refused:?}");
+    assert_eq!(world.epoch(frozen), epoch);
+    world.admin(delete_op(clone)).expect("no inventory is outstanding");
+    accept(&mut world, volume);
 }
 
 #[test]
