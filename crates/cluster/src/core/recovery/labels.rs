@@ -36,7 +36,9 @@ impl MetaState {
     pub(crate) fn may_be_reclaimed(&self, name: &str) -> bool {
         let Some(holder) = self.index.volume_names.get(name) else { return false };
         let waiting = self.unexamined.keys().filter(|branch| !self.is_installed(**branch));
-        let mut labels = waiting.filter_map(|branch| self.found_label(*branch));
+        // A remounted or added drive suspends the examination until it has reported.
+        let suspended = self.frozen.keys().filter(|branch| !self.drafted.contains_key(*branch));
+        let mut labels = waiting.chain(suspended).filter_map(|branch| self.found_label(*branch));
         labels.any(|label| {
             label.name == name && !label.in_trash && self.is_newer_than_label(label.as_of, *holder)
         })

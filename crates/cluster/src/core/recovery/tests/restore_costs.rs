@@ -125,7 +125,11 @@ fn a_name_is_not_served_while_a_newer_claim_waits_for_its_turn() {
     assert!(!world.state.is_frozen(small_branch));
     let by_name =
         Attach { volume: VolumeRef::Name("v".into()), ..attach_op(small_branch, 1, SessionKind::Guest) };
-    assert_eq!(world.node(by_name), FROZEN);
+    assert_eq!(world.node(by_name.clone()), FROZEN);
+    world.mount(3, &[77, 78]);
+    while world.step_backlog() {}
+    assert_eq!(world.node(by_name), FROZEN, "the claim outlasts a suspended examination");
+    world.admin(DriveLost { drive: drive_of(3) }).unwrap();
     while world.step_backlog() {}
     assert_eq!(world.lookup("v").0, large);
 }
