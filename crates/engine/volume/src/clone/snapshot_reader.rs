@@ -6,7 +6,8 @@
 //!
 //! Only `recovery accept-stale` changes a snapshot's contents, and it gives the snapshot a new ID. When a replica that
 //! was not in-sync delivers its first blocks, the reader therefore withholds its results and checks the ID. If metad
-//! is unavailable, the reads complete nevertheless, and the check is repeated.
+//! is unavailable, the reads complete nevertheless, and the check is repeated. Once metad has reported an unfinished
+//! acceptance, however, they wait for its outcome.
 
 use super::chain::{Chain, Output, Want, is_chain_token};
 use crate::index::{Arena, LookupId, RequestId};
@@ -130,6 +131,8 @@ pub struct SnapshotReader {
     deletion_reported: bool,
     /// The results that wait for the check in progress.
     withheld: Option<Vec<Completion>>,
+    /// metad has reported an unfinished `recovery accept-stale`, and no check has had a result since.
+    awaits_acceptance: bool,
     /// The snapshot has another ID by now, so all requests fail.
     changed: bool,
     check_after: Time,
@@ -153,6 +156,7 @@ impl SnapshotReader {
             deleted: false,
             deletion_reported: false,
             withheld: None,
+            awaits_acceptance: false,
             changed: false,
             check_after: now,
             next_token: 0,
@@ -201,8 +205,11 @@ impl SnapshotReader {
                     self.check_token = None;
                     self.check_after = now + CHECK_INTERVAL;
                     self.check_responded(now, response);
-                    for (ticket, result) in self.withheld.take().into_iter().flatten() {
-                        self.complete(ticket, result);
+                    self.awaits_acceptance &= self.check_wanted;
+                    if !self.awaits_acceptance {
+                        for (ticket, result) in self.withheld.take().into_iter().flatten() {
+                            self.complete(ticket, result);
+                        }
                     }
                 }
             }
@@ -233,6 +240,7 @@ impl SnapshotReader {
                 self.check_wanted = false;
                 self.chain.set_deleted(now, true);
             }
+            MetaResponse::Refused(MetaRefusal::NotReady) => self.awaits_acceptance = true,
             // Any other response proves nothing, so the check is repeated.
             _ => {}
         }

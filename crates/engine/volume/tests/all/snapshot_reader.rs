@@ -540,6 +540,29 @@ fn a_read_stops_waiting_for_a_parent_after_a_flatten() {
 }
 
 #[test]
+fn a_read_from_a_stale_replica_waits_for_the_end_of_an_acceptance() {
+    let mut world = World::new(2, 1);
+    let branch = world.levels[0].branch;
+    // The reader prefers the replica on its own node.
+    world.place(branch, 0, 1);
+    world.places.get_mut(&(branch, 0)).unwrap().members.last_mut().unwrap().state = MemberState::Stale;
+    world.run_rounds(10);
+    let ticket = world.submit(0, 0, 4, RequestKind::Read);
+    world.deliver(NodeId(1));
+    world.deliver_reply(NodeId(1));
+    for response in [MetaResponse::Refused(MetaRefusal::NotReady), MetaResponse::Unavailable] {
+        let (token, request) = world.meta_requests.pop_back().unwrap();
+        assert!(matches!(request, MetaRequest::Snapshot { .. }), "{request:?}");
+        world.event(ReaderEvent::Meta { token, response });
+        assert!(!world.results.contains_key(&ticket), "the snapshot may have another ID by now");
+        world.now = world.now + Span::secs(1);
+        world.wake();
+    }
+    world.run_rounds(1);
+    assert!(world.results[&ticket].is_ok(), "the snapshot has kept its ID");
+}
+
+#[test]
 fn reading_a_deleted_snapshot_fails() {
     let mut world = World::new(2, 1);
     world.run_rounds(10);
