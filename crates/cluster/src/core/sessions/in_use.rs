@@ -8,6 +8,7 @@ use crate::core::hooks::Fact;
 use crate::state::MetaState;
 use crate::stored::Clients;
 use proto::control::clients::{ClientReport, OpenView};
+use proto::work::Unit;
 use proto::{BranchId, Epoch, Generation, NodeId, VolumeId};
 use schema::refusal::{AdminRefusal, RecordRefusal};
 
@@ -61,8 +62,26 @@ impl MetaState {
         match part {
             Part::Contents => guest(),
             Part::Snapshot(key) => reader(key),
-            Part::Whole => guest().or_else(|| self.snapshots_of(volume).find_map(|(key, _)| reader(key))),
+            Part::Whole => guest().or_else(|| {
+                self.branches_of(volume).find_map(|branch| reader(self.oldest_open_snapshot(branch)?))
+            }),
         }
+    }
+
+    /// Searches the nodes' reports, which are much shorter than a branch's list of snapshots can be.
+    fn oldest_open_snapshot(&self, branch: BranchId) -> Option<(BranchId, Generation)> {
+        let visible = &self.snapshot_sets(branch)?.visible;
+        let views =
+            OpenView::Snapshot(branch, Generation(0))..=OpenView::Snapshot(branch, Generation(u32::MAX));
+        let open = self.clients.values().flat_map(|report| report.views.range(views.clone()));
+        open.inspect(|_| Unit::View.count(1))
+            .filter_map(|view| match *view {
+                OpenView::Snapshot(_, generation) if visible.contains(&generation) => {
+                    Some((branch, generation))
+                }
+                _ => None,
+            })
+            .min()
     }
 
     /// Returns a reported guest of the branch, unless that guest could not resume anyway.
