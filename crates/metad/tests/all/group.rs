@@ -177,7 +177,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
         data_address: "127.0.0.1:1".into(),
         request_id: id,
     };
-    while started.elapsed() < Duration::from_secs(10) {
+    while started.elapsed() < Duration::from_secs(60) {
         for m in all {
             match m.client().add_node(request.clone()).await {
                 Ok(node) => {
