@@ -301,10 +301,8 @@ mod tests {
         let mut link = Link::new(LinkId(1), Role::Acceptor { from: NodeId(2) }, Phase::AwaitingHello, now);
         let checksums = vec![Checksum::default(); 256];
         let payload = PageBuf::zeroed(256).freeze();
-        let data = ReplyFrame {
-            reply: Reply::ReadDone { runs: Vec::new(), checksums: checksums, payload },
-            ..ack(5, 0)
-        };
+        let data =
+            ReplyFrame { reply: Reply::ReadDone { runs: Vec::new(), checksums, payload }, ..ack(5, 0) };
         for frame in [data.clone(), data.clone(), data, ack(5, 1)] {
             link.reply(now, share, frame);
         }

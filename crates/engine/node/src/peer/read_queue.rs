@@ -219,7 +219,7 @@ mod tests {
             let runs = vec![];
             let checksums = vec![];
             let payload = PageBuf::zeroed(MIB_BLOCKS as usize).freeze();
-            let reply = Reply::ReadDone { runs: runs, checksums: checksums, payload };
+            let reply = Reply::ReadDone { runs, checksums, payload };
             queue.finish(T0, token);
             queue.push_reply(T0, ReplyFrame { token, branch: BranchId(1), drive: DriveId(1), reply });
         }

@@ -35,7 +35,7 @@ fn replica_reply(range: BlockRange, bad: Option<u32>) -> Reply {
             bytes.extend(block);
         }
     }
-    Reply::ReadDone { runs: runs, checksums: checksums, payload: Payload::copy_of(&bytes) }
+    Reply::ReadDone { runs, checksums, payload: Payload::copy_of(&bytes) }
 }
 
 fn range_of(frame: &RequestFrame) -> BlockRange {

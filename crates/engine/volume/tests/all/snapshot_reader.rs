@@ -303,7 +303,7 @@ impl World {
                 }
                 let payload = Payload::copy_of(&bytes);
                 if kind == RequestKind::Read {
-                    Reply::ReadDone { runs: runs, checksums: checksums, payload }
+                    Reply::ReadDone { runs, checksums, payload }
                 } else {
                     Reply::Map { runs }
                 }

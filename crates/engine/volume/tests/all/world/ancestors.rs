@@ -171,7 +171,7 @@ impl Ancestors {
             }
         }
         if data {
-            frame(Reply::ReadDone { runs: runs, checksums: checksums, payload: Payload::copy_of(&bytes) })
+            frame(Reply::ReadDone { runs, checksums, payload: Payload::copy_of(&bytes) })
         } else {
             frame(Reply::Map { runs })
         }

@@ -400,7 +400,7 @@ impl Drive {
                 let Reply::ReadDone { runs, .. } = self.read(scope.chunk.0, range, view) else {
                     unreachable!()
                 };
-                vec![frame(Reply::Map { runs: runs })]
+                vec![frame(Reply::Map { runs })]
             }
             Request::FindAbsent { views, .. } if views.iter().any(|g| self.withdrawn.contains(&g)) => {
                 refused(Refusal::UnknownView, Version::ZERO)
@@ -522,7 +522,7 @@ impl Drive {
             };
             runs.push(Run { count: 1, state, version, generation: block.generation });
         }
-        Reply::ReadDone { runs: runs, checksums: checksums, payload: Payload::copy_of(&bytes) }
+        Reply::ReadDone { runs, checksums, payload: Payload::copy_of(&bytes) }
     }
 
     /// Starts a flush, or completes the one in progress. Returns the replies, each with the index of the
