@@ -5,7 +5,8 @@ use e2e::{Cluster, Host, prerequisites};
 use std::time::Duration;
 
 /// The sum over all nodes. Only small lists are allocated, which costs too little to pool them (decision 0093).
-const ALLOCATIONS_MAX: f64 = 64.0;
+/// A write at depth 1 needs the most: 73, or 82 with two shards.
+const ALLOCATIONS_MAX: f64 = 100.0;
 /// Long enough that one heartbeat more or less does not matter.
 const PERIOD: Duration = Duration::from_secs(10);
 /// The options of each job, and the most bytes that a request may copy.
