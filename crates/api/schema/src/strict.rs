@@ -7,7 +7,7 @@ use crate::Any;
 use crate::reflect::POOL;
 use prost_reflect::{Cardinality, DescriptorPool, DynamicMessage, FieldDescriptor, ReflectMessage, Value};
 
-/// The deepest nesting of messages. prost's own limit starts anew within each `Any`.
+/// The deepest nesting of messages. prost's own limit starts again within each `Any`.
 const DEPTH_MAX: u32 = 32;
 
 /// Why bytes are not a valid message. The text names types and fields, but never a value.

@@ -33,7 +33,7 @@ use proto::{BranchId, DriveId, Epoch, Generation, NodeId, Span, Time};
 use schema::refusal::AdminRefusal;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Something that has happened in the core. Every feature is told before the current event ends.
+/// A notification from the core. Every feature receives it before the current event ends.
 #[derive(Debug)]
 pub(crate) enum Notice {
     BecameLeader,

@@ -1,4 +1,4 @@
-//! What the daemons and the health checks read from the schedules. The leader's scheduler runs them.
+//! Queries of the schedules, for the daemons and the health checks. The leader's scheduler runs the schedules.
 
 use crate::backups::state::BackupState;
 use crate::rows::{BackupPolicy, BackupSchedule, RepositoryStatus, StartBackups, StartUpkeep};
