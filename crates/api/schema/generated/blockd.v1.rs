@@ -762,7 +762,7 @@ impl ::prost::Name for ErrorDetail {
         "/blockd.v1.ErrorDetail".into()
     }
 }
-/// What is known about a snapshot's contents and its backups. Only an administrator of the cluster may change it.
+/// Recorded facts about a snapshot's contents and backups. Only an administrator of the cluster may change them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Marks {
     /// The backup policy that retains the snapshot, if one has taken it.
@@ -6324,7 +6324,7 @@ pub struct Snapshot {
     /// `VOLUME@SNAPSHOT`, which is also the name of its NBD export.
     #[prost(string, tag = "300")]
     pub full_name: ::prost::alloc::string::String,
-    /// What is known about its contents and its backups, if anything.
+    /// The recorded facts about its contents and backups, if there are any.
     #[prost(message, optional, tag = "41")]
     pub marks: ::core::option::Option<Marks>,
     /// Why it exists. This decides which limit it counts against, and who may delete it.
@@ -7842,7 +7842,7 @@ pub struct RestorePoints {
     /// Volume name.
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
-    /// What is wrong with it, each with its remedy.
+    /// The volume's problems, each with its remedy.
     #[prost(string, repeated, tag = "2")]
     pub findings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The usable points, newest first.
@@ -7929,7 +7929,7 @@ pub struct VolumeRecovered {
     /// The snapshot or the volume that keeps the previous contents, if any were replaced.
     #[prost(string, optional, tag = "3")]
     pub previous: ::core::option::Option<::prost::alloc::string::String>,
-    /// What was not carried over, each with its remedy.
+    /// Notes on anything that the recovery did not carry over, each with its remedy.
     #[prost(string, repeated, tag = "4")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
