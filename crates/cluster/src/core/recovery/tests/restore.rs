@@ -243,7 +243,7 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
     let (mut world, _, branch) = World::with_volume(3, 64 * MIB);
     let truth = restore_current(&mut world);
     report_from(&mut world, &truth, &[1, 2]);
-    let all = proto::inventory::split_into_parts(inventory_of(&truth, drive_of(3)), 1);
+    let all = super::split_into_parts(inventory_of(&truth, drive_of(3)), 1);
     assert_eq!(all.len(), 5, "four replicas and a final part");
     let part = |world: &mut World, mount: u64, i: usize| {
         let node = NodeId(3);

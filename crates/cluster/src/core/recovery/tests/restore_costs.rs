@@ -1,13 +1,14 @@
 //! The reconstruction of volumes that take several commands.
 
 use super::restore::{FROZEN, RESTORE_MS, install_state, inventory_of, rejoin, restore};
+use super::split_into_parts;
 use crate::core::recovery::Blocker;
 use crate::stored::{Attach, Discard, DriveLost, Inventory, Sweep, VolumeRename};
 use crate::testing::{MIB, World, attach_op, delete_op, drive_of, states};
 use crate::{AdminRefusal, MetaState};
 use proto::MemberState::{self, InSync, Stale};
 use proto::control::{SessionKind, VolumeRef};
-use proto::inventory::{BranchInventory, REPLICAS_MAX, split_into_parts};
+use proto::inventory::{BranchInventory, REPLICAS_MAX};
 use proto::{BranchId, ClusterId, Generation, Generations, MountId, NodeId};
 
 fn report(world: &mut World, n: u32, inventory: Vec<BranchInventory>) {
