@@ -10,7 +10,7 @@
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
-use super::uncompared::UncomparedChoice;
+use super::uncompared::{UncomparedChoice, agree};
 use crate::index::{Arena, LookupId, SearchId};
 use crate::io::parts::{Part, ReadData, covers, to_parts};
 use crate::io::split::ChunkRange;
@@ -156,6 +156,8 @@ struct Segment {
     bad: usize,
     /// The tried replicas that are uncompared, and that serve the range if no other one does.
     uncompared: Vec<ReplicaLocation>,
+    /// The responses of such replicas in this round, no two of which agree.
+    unconfirmed: Vec<(ReplicaLocation, Vec<Part>)>,
     /// The blocks were corrupt on all in-sync replicas in the previous round.
     was_bad: bool,
 }
@@ -170,6 +172,7 @@ impl Segment {
             unknown: 0,
             bad: 0,
             uncompared: vec![],
+            unconfirmed: vec![],
             was_bad: false,
         }
     }
@@ -326,6 +329,7 @@ impl Chain {
                 *at = now;
                 segment.tried = vec![];
                 segment.uncompared = vec![];
+                segment.unconfirmed = vec![];
                 segment.unknown = 0;
                 segment.bad = 0;
             }
@@ -505,7 +509,7 @@ impl Chain {
             self.searches[segment.search].outstanding += 1;
             let beyond = BlockRange::new(within_level, segment.range.end() - within_level);
             self.resolve(
-                &Segment { range: beyond, tried: vec![], uncompared: vec![], ..segment },
+                &Segment { range: beyond, tried: vec![], uncompared: vec![], unconfirmed: vec![], ..segment },
                 BlockState::Absent,
             );
             segment.range = BlockRange::new(segment.range.first, within_level - segment.range.first);
@@ -586,6 +590,7 @@ impl Chain {
         self.refresh_locations(segment.level, chunk);
         segment.tried = vec![];
         segment.uncompared = vec![];
+        segment.unconfirmed = vec![];
         segment.unknown = 0;
         segment.bad = 0;
         self.waiting.push((self.now + ROUND_INTERVAL, segment));
@@ -597,14 +602,47 @@ impl Chain {
         self.request_segment(segment);
     }
 
+    /// Returns whether the response of an uncompared replica may be used: another one agrees, or none is left to ask.
+    fn confirm(&self, segment: &mut Segment, location: ReplicaLocation, parts: Vec<Part>) -> bool {
+        let search = &self.searches[segment.search];
+        let Some(configuration) = self.levels[segment.level].chunks.get(&search.chunk) else { return false };
+        let is_in_sync =
+            |wanted: ReplicaLocation| configuration.in_sync().any(|member| member.location == wanted);
+        let has_peer = segment.uncompared.iter().any(|other| is_in_sync(*other));
+        if segment.unconfirmed.is_empty() && !has_peer {
+            return true;
+        }
+
+        // Without a parent, correct replicas may differ in whether they record a discard.
+        let absent_is_zero = search.want.descends() && segment.level + 1 == self.levels.len();
+        if is_in_sync(location)
+            && segment.unconfirmed.iter().any(|(_, other)| agree(other, &parts, absent_is_zero))
+        {
+            // The earlier replicas are needed again for the blocks that are bad on this one.
+            let earlier = segment.unconfirmed.drain(..).map(|(location, _)| location);
+            segment.uncompared.extend(earlier);
+            return true;
+        }
+        segment.unconfirmed.push((location, parts));
+        false
+    }
+
     /// Takes the blocks that a replica has delivered, and continues with the absent and the corrupt ones.
     fn received(
         &mut self,
-        segment: Segment,
+        mut segment: Segment,
         location: ReplicaLocation,
         runs: &[Run],
         payload: Option<&Payload>,
     ) {
+        // Only an uncompared replica is asked twice in a round.
+        if segment.tried.contains(&location) {
+            let parts = to_parts(segment.range, runs, payload).collect();
+            if !self.confirm(&mut segment, location, parts) {
+                return self.request_segment(segment);
+            }
+        }
+
         let search = &mut self.searches[segment.search];
         self.has_read_unproven |= self.levels[segment.level].unproven.remove(&(search.chunk, location));
         let mut follow_ups: Vec<Segment> = vec![];
@@ -620,7 +658,7 @@ impl Chain {
                         .is_some_and(|known| known.in_sync().any(|member| member.location == location));
                     let bad = segment.bad + usize::from(in_sync);
                     let uncompared = segment.uncompared.clone();
-                    Segment { range: part.range, tried, bad, uncompared, ..segment }
+                    Segment { range: part.range, tried, bad, uncompared, unconfirmed: vec![], ..segment }
                 }
                 _ => {
                     search.parts.push(Part { level: Some(self.levels[segment.level].level.branch), ..part });
@@ -659,5 +697,66 @@ impl Chain {
         ended.parts.sort_by_key(|part| part.range.first);
         let parts = (!ended.failed).then_some(ended.parts);
         self.output.push_back(Output::Done { id: ended.id, parts });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::record::Checksum;
+    use proto::{BranchId, ClusterId, DriveId, Incarnation, Member, MemberState, Version};
+
+    /// Reads a block of which each replica has one of `fills`, and which no session compares. 0 is a bad block.
+    fn read_uncompared(fills: &[u8]) -> Option<u8> {
+        let level = Level { branch: BranchId(1), generation: Generation::FIRST, size: 1 << 24 };
+        let mut chain = Chain::new(ClusterId(1), NodeId(1), 24, &[level], Time::ZERO);
+        let mut configuration = Configuration::default();
+        for node in (1..).map(NodeId).take(fills.len()) {
+            let location =
+                ReplicaLocation { node, drive: DriveId(node.0.into()), incarnation: Incarnation::default() };
+            configuration.members.push(Member { location, state: MemberState::InSync });
+            chain.connected(Time::ZERO, node);
+        }
+        chain.levels[0].locate(ChunkIndex(0), &configuration);
+        chain.look_up(Time::ZERO, LookupId::default(), 0, (ChunkIndex(0), BlockRange::new(0, 1)), Want::Data);
+        for now in (0..30).map(|secs| Time::ZERO + Span::secs(secs)) {
+            chain.advance(now);
+            while let Some(output) = chain.poll() {
+                match output {
+                    Output::Send { node, frame } => {
+                        let reply = respond(&frame.scope, fills[node.0 as usize - 1]);
+                        chain.node_replied(now, node, Token(frame.token), reply);
+                    }
+                    Output::Done { parts, .. } => {
+                        return Some(parts.unwrap().remove(0).payload.map_or(0, |data| data.bytes()[0]));
+                    }
+                    Output::Meta { .. } | Output::ViewUnknown => {}
+                }
+            }
+        }
+        None
+    }
+
+    fn respond(scope: &Scope, fill: u8) -> Reply {
+        if !scope.accept_uncompared {
+            return Reply::Refused { refusal: Refusal::Uncompared, version: Version::ZERO };
+        }
+        let run =
+            Run { count: 1, state: BlockState::Bad, version: Version::ZERO, generation: Generation::FIRST };
+        if fill == 0 {
+            return Reply::ReadDone { runs: vec![run], checksums: vec![], payload: Payload::empty() };
+        }
+        let payload = Payload::copy_of(&[fill; BLOCK]);
+        let checksums = vec![Checksum::of(ClusterId(1), payload.block(0))];
+        Reply::ReadDone { runs: vec![Run { state: BlockState::Data, ..run }], checksums, payload }
+    }
+
+    #[test]
+    fn uncompared_replicas_are_read_only_where_two_agree() {
+        for fills in [[1, 2, 2], [2, 1, 2], [2, 2, 1], [2, 0, 0], [0, 0, 2]] {
+            assert_eq!(read_uncompared(&fills), Some(2), "{fills:?}");
+        }
+        assert_eq!(read_uncompared(&[1, 2]), None);
+        assert_eq!(read_uncompared(&[0, 0, 0]), Some(0));
     }
 }

@@ -2,8 +2,11 @@
 //!
 //! A reader without a session cannot find out which of them has lost flushed writes. metad starts a session that
 //! compares them, so the reader waits for that. The wait is limited, because an absent peer or a metad without a
-//! quorum can prevent the comparison.
+//! quorum can prevent the comparison, and a large volume takes longer. After the wait, the reader accepts only blocks
+//! on which two replicas [agree].
 
+use crate::io::parts::Part;
+use proto::message::BlockState;
 use proto::{Configuration, ReplicaLocation, Span, Time};
 
 /// How long reads wait for the comparison. It is well below the 30 s after which Linux guests reset a disk.
@@ -41,4 +44,32 @@ impl UncomparedChoice {
         let position = candidates.iter().position(is_in_sync).unwrap_or(0);
         (!candidates.is_empty()).then(|| candidates.remove(position))
     }
+}
+
+/// Returns whether two responses for one range have the same contents. A bad block contradicts nothing.
+pub(super) fn agree(mut left: &[Part], mut right: &[Part], absent_is_zero: bool) -> bool {
+    let state = |part: &Part| match part.state {
+        BlockState::Absent if absent_is_zero => BlockState::Zero,
+        other => other,
+    };
+    while let (Some(a), Some(b)) = (left.first(), right.first()) {
+        if !a.is_bad() && !b.is_bad() {
+            let mut common = a.range.first.max(b.range.first)..a.range.end().min(b.range.end());
+            let data_differs = a.payload.is_some() && common.any(|block| data(a, block) != data(b, block));
+            if data_differs || state(a) != state(b) {
+                return false;
+            }
+        }
+        if a.range.end() <= b.range.end() {
+            left = &left[1..];
+        }
+        if b.range.end() <= a.range.end() {
+            right = &right[1..];
+        }
+    }
+    true
+}
+
+fn data(part: &Part, block: u32) -> Option<&[u8]> {
+    Some(part.payload.as_ref()?.block((block - part.range.first) as usize))
 }
