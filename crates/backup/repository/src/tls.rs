@@ -21,7 +21,7 @@ pub(crate) struct Connector {
 impl Connector {
     /// Fails with a clause that describes the defect of `pem`.
     pub fn new(pem: &str, allow_http: bool, timeout: Duration) -> Result<Self, String> {
-        let tls = Trust::new(pem)?.into_config();
+        let tls = Trust::system().with_pem(pem)?.into_config();
         Ok(Self { tls, allow_http, timeout })
     }
 }

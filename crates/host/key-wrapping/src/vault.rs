@@ -3,14 +3,13 @@
 use crate::Error;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use outbound::Trust;
 use proto::keys::DataKey;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::Uri;
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 
 /// The timeout of one request. A node waits four seconds for its keys, and should learn why they do not come.
 const TIMEOUT: Duration = Duration::from_millis(2500);
@@ -102,40 +101,21 @@ impl VaultKey {
         if outputs.len() == count { Ok(outputs) } else { Err(self.error("has sent an incomplete response")) }
     }
 
-    fn roots(&self) -> Result<Vec<Certificate<'static>>, Error> {
-        let Some(path) = &self.ca_file else {
-            let system = rustls_native_certs::load_native_certs().certs;
-            return Ok(system.iter().map(|der| Certificate::from_der(der).to_owned()).collect());
-        };
-        let text = read(path)?;
-        let certificates = ureq::tls::parse_pem(text.as_bytes()).filter_map(|item| match item {
-            Ok(PemItem::Certificate(certificate)) => Some(certificate),
-            _ => None,
-        });
-        let roots = Vec::from_iter(certificates);
-        if roots.is_empty() {
-            Err(Error(format!("{} contains no certificate", path.display())))
-        } else {
-            Ok(roots)
-        }
+    fn trust(&self) -> Result<Trust, Error> {
+        let Some(path) = &self.ca_file else { return Ok(Trust::system()) };
+        Trust::none().with_pem(&read(path)?).map_err(|defect| Error(format!("{}: {defect}", path.display())))
     }
 
     /// Sends a request. The token is read again each time, because an agent may replace it.
     fn post(&self, path: &str, body: &Value) -> Result<Value, Error> {
         let token = read(&self.token_file)?;
-        let roots = if self.address.starts_with("https:") { self.roots()? } else { Vec::new() };
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+        let trust = if self.address.starts_with("https:") { self.trust()? } else { Trust::none() };
         let config = ureq::Agent::config_builder()
-            .tls_config(tls.build())
             .timeout_global(Some(TIMEOUT))
             .http_status_as_error(false)
             .proxy(None)
             .max_redirects(0);
-        let mut request = config
-            .build()
-            .new_agent()
+        let mut request = outbound::agent(config.build(), trust)
             .post(format!("{}/v1/{path}", self.address))
             .header("X-Vault-Token", token.trim());
         if let Some(namespace) = &self.namespace {

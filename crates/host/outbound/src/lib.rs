@@ -2,6 +2,8 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod http;
 mod trust;
 
+pub use http::agent;
 pub use trust::Trust;

@@ -8,12 +8,11 @@ use api::pki::Fingerprint;
 use api::v1::LogInWithOidcRequest;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use errors::{ErrorCode, Failure};
+use outbound::Trust;
 use schema::rows::Provider;
 use serde::Deserialize;
 use serde_json::Value;
-use std::sync::Arc;
 use std::time::Duration;
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 use url::Url;
 
 /// The timeout of one request. The leader's check of new settings must finish within one attempt of its client.
@@ -42,27 +41,17 @@ struct Endpoints {
     token_endpoint_auth_methods_supported: Vec<String>,
 }
 
-fn agent(provider: &Provider) -> ureq::Agent {
-    let roots: Vec<Certificate<'static>> = if provider.ca_pem.is_empty() {
-        let system = rustls_native_certs::load_native_certs().certs;
-        system.iter().map(|der| Certificate::from_der(der).to_owned()).collect()
-    } else {
-        let items = ureq::tls::parse_pem(provider.ca_pem.as_bytes()).map_while(Result::ok);
-        items
-            .filter_map(|item| if let PemItem::Certificate(root) = item { Some(root) } else { None })
-            .collect()
+fn agent(provider: &Provider) -> Result<ureq::Agent, Failure> {
+    let trust = match provider.ca_pem.as_str() {
+        "" => Trust::system(),
+        pem => Trust::none().with_pem(pem).map_err(failure)?,
     };
-    let crypto = Arc::new(api::pki::rustls::crypto::aws_lc_rs::default_provider());
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(crypto);
     let config = ureq::Agent::config_builder()
-        .tls_config(tls.build())
         .https_only(true)
         .max_redirects(0)
         .timeout_global(Some(TIMEOUT))
         .http_status_as_error(false);
-    config.build().new_agent()
+    Ok(outbound::agent(config.build(), trust))
 }
 
 fn read(
@@ -82,7 +71,7 @@ fn read(
 
 fn discover(provider: &Provider) -> Result<(Endpoints, Url), Failure> {
     let url = format!("{}/.well-known/openid-configuration", provider.issuer.trim_end_matches('/'));
-    let found: Endpoints = serde_json::from_value(read(&url, agent(provider).get(&url).call())?)
+    let found: Endpoints = serde_json::from_value(read(&url, agent(provider)?.get(&url).call())?)
         .map_err(|error| failure(format!("{url}: {error}")))?;
     if found.issuer != provider.issuer {
         return Err(failure(format!(
@@ -158,7 +147,7 @@ impl Flow {
 
     /// Redeems the code. Returns the person, and how long ago the provider has checked the credentials, if it says so.
     pub fn finish(&self, code: &str) -> Result<(LogInWithOidcRequest, Option<Duration>), Failure> {
-        let agent = agent(&self.provider);
+        let agent = agent(&self.provider)?;
         let tokens = self.redeem(&agent, code)?;
         let claims = payload(&tokens).ok_or_else(|| failure("the provider has sent no readable ID token"))?;
         let subject =

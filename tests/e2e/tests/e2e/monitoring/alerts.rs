@@ -15,7 +15,8 @@ fn start_server(cluster: &Cluster) -> Result<(Process, [u16; 3])> {
     prerequisites::require(&["aiosmtpd", "openssl"])?;
     let mut openssl = cluster.program("openssl");
     openssl.words("req -x509 -newkey rsa:2048 -nodes -keyout smtp.key -out smtp.pem -subj /CN=mail");
-    openssl.words("-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE").run()?;
+    // By default, openssl marks the certificate as that of an authority.
+    openssl.words("-addext subjectAltName=IP:127.0.0.1").run()?;
     for password in ["right", "wrong"] {
         std::fs::write(cluster.path(password), format!("s3cr3t-{password}\n"))?;
     }
@@ -62,6 +63,9 @@ fn mail_needs_a_trusted_server_and_the_password_which_is_never_shown() -> Result
     for (command, reason) in [
         (set("smtp", plain, LOGIN), "STARTTLS"),
         (set("smtp", starttls, "--smtp-user ann --secret-file right"), "certificate"),
+        (set("smtps", tls, "--smtp-user ann --secret-file right"), "certificate"),
+        (set("smtp", starttls, LOGIN).replace("127.0.0.1", "localhost"), "certificate"),
+        (set("smtp", starttls, &format!("{LOGIN} --to gone@example.com")), "550"),
         (set("smtp", starttls, &LOGIN.replace("right", "wrong")), "535"),
     ] {
         cluster.ctl(&command)?;
@@ -101,7 +105,9 @@ fn mail_needs_a_trusted_server_and_the_password_which_is_never_shown() -> Result
 fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> Result<()> {
     let cluster = Host::shared()?.cluster(4).start()?;
     let (_server, [port, ..]) = start_server(&cluster)?;
-    cluster.ctl(&format!("alert set mail email smtp://127.0.0.1:{port} {ADDRESSES} {LOGIN}"))?;
+    cluster.ctl(&format!(
+        "alert set mail email smtp://127.0.0.1:{port} --to gone@example.com {ADDRESSES} {LOGIN}"
+    ))?;
     cluster.ctl("alert set dead ntfy http://127.0.0.1:9/topic")?;
     cluster.kill("n4")?;
     wait_for(&cluster, "NODE_DOWN", "n4")?;

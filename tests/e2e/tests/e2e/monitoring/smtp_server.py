@@ -1,6 +1,7 @@
 """Runs aiosmtpd in the current directory, with STARTTLS, with TLS and without TLS.
 
 The first two require a login. The file `ports` gets the three ports, and `mails` one line of JSON per message.
+Like strict servers, they refuse a mail that lacks a header, and certain names in the greeting.
 The optional argument is the address on which to listen.
 """
 
@@ -16,8 +17,23 @@ from aiosmtpd.smtp import SMTP, AuthResult
 
 
 class Inbox:
+    async def handle_RCPT(self, server, session, envelope, address, options):
+        is_literal = session.host_name.startswith("[")
+        if session.authenticated and (is_literal or "." not in session.host_name):
+            return "504 Helo command rejected: need fully-qualified hostname"
+        if not session.authenticated and not is_literal:
+            return "450 Helo command rejected: Host not found"
+        if address.startswith("gone@"):
+            return "550 No such user"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
+
     async def handle_DATA(self, server, session, envelope):
         mail = email.message_from_bytes(envelope.content, policy=email.policy.strict)
+        if not all(name in mail for name in ["date", "message-id", "mime-version", "auto-submitted"]):
+            return "550 A header is missing"
+        if b"\n" in envelope.content.replace(b"\r\n", b""):
+            return "550 Bare line feed"
         with open("mails", "a") as file:
             print(json.dumps({"to": envelope.rcpt_tos, "subject": mail["subject"], "body": mail.get_content()}), file=file)
         return "250 OK"

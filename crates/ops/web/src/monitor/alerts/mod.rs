@@ -3,6 +3,7 @@
 //! The [`Tracker`] decides which changes are due, a [`Message`] puts them into words, and [`send()`] delivers it.
 //! metad drives all three, and stores the problems that each target knows of.
 
+mod mail;
 mod message;
 mod send;
 mod tracker;

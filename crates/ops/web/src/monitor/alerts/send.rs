@@ -1,23 +1,16 @@
 //! Checks the settings of a target, and delivers messages over SMTP or HTTP. No error contains a secret.
 
+use super::mail;
 use super::message::{Message, shorten};
 use api::v1::AlertKind;
-use lettre::message::Mailbox;
-use lettre::message::header::ContentType;
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{self as smtp, Tls, TlsParameters};
-use lettre::{SmtpTransport, Transport};
+use outbound::Trust;
 use schema::rows::AlertTarget;
 use serde_json::json;
-use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::Uri;
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 
 /// A test of the webhook must get its result within one attempt of the client.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(4);
-/// The time for each step of SMTP. Mail servers delay their greeting to deter spammers.
-const SMTP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time for a whole delivery.
 const TIMEOUT: Duration = Duration::from_secs(45);
 const URL_MAX: usize = 2000;
@@ -25,9 +18,9 @@ const ERROR_MAX: usize = 300;
 /// ntfy turns a message of more than 4,096 bytes into an attachment, or refuses it.
 const NTFY_MAX: usize = 4000;
 /// The scheme of a mail server without TLS.
-const INSECURE: &str = "smtp+insecure";
+pub(super) const INSECURE: &str = "smtp+insecure";
 
-fn parse(target: &AlertTarget) -> Result<Uri, String> {
+pub(super) fn parse(target: &AlertTarget) -> Result<Uri, String> {
     let schemes: &[&str] = match target.kind() {
         AlertKind::Email => &["smtp", "smtps", INSECURE],
         _ => &["http", "https"],
@@ -66,7 +59,9 @@ pub fn check(target: &AlertTarget) -> Result<(), String> {
     let has_path = uri.path().len() > 1;
     let problem = match target.kind() {
         _ if !ca_pem.is_empty() && is_plain => "a certificate has no effect without TLS",
-        _ if !ca_pem.is_empty() && authorities(target).is_empty() => "the certificate is not in PEM encoding",
+        _ if !ca_pem.is_empty() && Trust::none().with_pem(ca_pem).is_err() => {
+            "the certificate is not in PEM encoding"
+        }
         AlertKind::Email if has_path || url.contains(['@', '?', '#']) => {
             "the URL of a mail server has only a host and a port; give the user and the password separately"
         }
@@ -75,7 +70,7 @@ pub fn check(target: &AlertTarget) -> Result<(), String> {
             "a login needs both a user and a password"
         }
         AlertKind::Email if is_plain && !secret.is_empty() => "a password is never sent without TLS",
-        AlertKind::Email => return compose(target, &Message::default()).map(drop),
+        AlertKind::Email => return mail::compose(target, &Message::default()).map(drop),
         _ if !(from.is_empty() && to.is_empty() && user.is_empty()) => {
             "only e-mail has a sender, recipients and a user"
         }
@@ -100,7 +95,7 @@ pub async fn send(target: AlertTarget, message: Message) -> Result<(), String> {
     let deliver = move || {
         platform::priority::lower();
         let result = match target.kind() {
-            AlertKind::Email => mail(&target, &message),
+            AlertKind::Email => mail::send(&target, &message),
             _ => post(&target, &message),
         };
         let _ = done.send(result.map_err(|error| redact(&target, error)));
@@ -122,70 +117,17 @@ fn redact(target: &AlertTarget, mut error: String) -> String {
     shorten(&error.replace(char::is_control, " "), ERROR_MAX)
 }
 
-fn authorities(target: &AlertTarget) -> Vec<Certificate<'static>> {
-    let certificates =
-        ureq::tls::parse_pem(target.ca_pem.as_bytes()).map_while(Result::ok).filter_map(|item| match item {
-            PemItem::Certificate(certificate) => Some(certificate),
-            _ => None,
-        });
-    certificates.collect()
+pub(super) fn trust(target: &AlertTarget) -> Result<Trust, String> {
+    if target.ca_pem.is_empty() { Ok(Trust::system()) } else { Trust::system().with_pem(&target.ca_pem) }
 }
 
-fn compose(target: &AlertTarget, message: &Message) -> Result<lettre::Message, String> {
-    let mailbox =
-        |text: &str| text.parse::<Mailbox>().map_err(|_| format!("{text:?} is not an e-mail address"));
-    let from = mailbox(&target.from)?;
-    // Large providers refuse mail without an ID.
-    let random = platform::random_u128().map_err(|error| error.to_string())?;
-    let id = format!("<{random:032x}@{}>", from.email.domain());
-    let mut mail = lettre::Message::builder().from(from).message_id(Some(id)).subject(message.title());
-    for recipient in &target.to {
-        mail = mail.to(mailbox(recipient)?);
-    }
-    mail.header(ContentType::TEXT_PLAIN).body(message.body()).map_err(|error| error.to_string())
-}
-
-fn mail(target: &AlertTarget, message: &Message) -> Result<(), String> {
-    let uri = parse(target)?;
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let reason = |error: lettre::transport::smtp::Error| error.to_string();
-    let mut tls = TlsParameters::builder(host.into());
-    if !target.ca_pem.is_empty() {
-        tls =
-            tls.add_root_certificate(smtp::Certificate::from_pem(target.ca_pem.as_bytes()).map_err(reason)?);
-    }
-    let (port, tls) = match uri.scheme_str() {
-        Some(INSECURE) => (25, Tls::None),
-        Some("smtps") => (465, Tls::Wrapper(tls.build_rustls().map_err(reason)?)),
-        _ => (587, Tls::Required(tls.build_rustls().map_err(reason)?)),
-    };
-    let mut transport = SmtpTransport::builder_dangerous(host)
-        .port(uri.port_u16().unwrap_or(port))
-        .tls(tls)
-        .timeout(Some(SMTP_TIMEOUT))
-        // A closed mailbox must not keep an alert from the other recipients, but a test must reveal it.
-        .allow_partial_recipients(!message.is_test());
-    if !target.user.is_empty() {
-        transport = transport.credentials(Credentials::new(target.user.clone(), target.secret.clone()));
-    }
-    transport.build().send(&compose(target, message)?).map(drop).map_err(reason)
-}
-
-fn agent(target: &AlertTarget) -> ureq::Agent {
-    let mut roots = authorities(target);
-    let system = rustls_native_certs::load_native_certs().certs;
-    roots.extend(system.iter().map(|der| Certificate::from_der(der).to_owned()));
-    let provider = Arc::new(api::pki::rustls::crypto::aws_lc_rs::default_provider());
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(provider);
+fn agent(target: &AlertTarget) -> Result<ureq::Agent, String> {
     let config = ureq::Agent::config_builder()
-        .tls_config(tls.build())
         .timeout_global(Some(HTTP_TIMEOUT))
         .http_status_as_error(false)
         .max_redirects(0)
         .user_agent(format!("blockd/{}", proto::compat::VERSION));
-    config.build().new_agent()
+    Ok(outbound::agent(config.build(), trust(target)?))
 }
 
 fn post(target: &AlertTarget, message: &Message) -> Result<(), String> {
@@ -193,7 +135,7 @@ fn post(target: &AlertTarget, message: &Message) -> Result<(), String> {
         AlertKind::Gotify => format!("{}/message", target.url.trim_end_matches('/')),
         _ => target.url.clone(),
     };
-    let mut request = agent(target).post(url);
+    let mut request = agent(target)?.post(url);
     if !target.secret.is_empty() {
         request = match target.kind() {
             AlertKind::Gotify => request.header("x-gotify-key", target.secret.as_str()),
