@@ -37,6 +37,8 @@ pub struct Config {
     pub web_certificate: Option<PathBuf>,
     /// PEM file with the key of `web_certificate`.
     pub web_key: Option<PathBuf>,
+    /// The address of the dashboard in alerts and invitations, if people reach it through a reverse proxy or by a name.
+    pub web_url: Option<String>,
     /// Further host names and IP addresses for the metad's own certificate.
     pub certificate_names: Vec<String>,
     /// The validity of the daemons' certificates that this metad issues, in seconds, from 10 s to 100 years.
@@ -69,6 +71,7 @@ impl Default for Config {
             web_address: OptionalPort::Auto,
             web_certificate: None,
             web_key: None,
+            web_url: None,
             certificate_names: Vec::new(),
             certificate_lifetime_secs: YEAR_SECS,
             heartbeat_ms: 200,
@@ -132,6 +135,11 @@ impl Config {
         if self.web_certificate.is_some() != self.web_key.is_some() {
             return Err("web_key: must be set together with web_certificate".into());
         }
+        if let Some(url) = &self.web_url
+            && (!url.starts_with("https://") || url.len() > 200 || url.contains([' ', '?', '#']))
+        {
+            return Err("web_url: must have the form https://HOST/PATH, and at most 200 characters".into());
+        }
         config::check_log_filter(&self.log)?;
         Ok(Config {
             web_certificate: self.web_certificate.as_ref().map(|path| base.join(path)),
@@ -187,6 +195,7 @@ mod tests {
             ("id = 1\nelection_ms = 200", "election_ms: must be from 400 to 60000"),
             ("id = 1\nlog = 'a=b=c'", "log: invalid log filter"),
             ("web_certificate = 'a.pem'", "web_key: must be set together"),
+            ("web_url = 'example.com/blockd'", "web_url: must have the form"),
             ("web_address = 'no'", "\"auto\" or \"off\""),
             ("id = 'x'", "invalid type"),
         ] {

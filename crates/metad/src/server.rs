@@ -117,6 +117,7 @@ impl Metad {
             upstream,
             id,
             address: own.address,
+            web_url: config.web_url.as_ref().unwrap_or(&own.dashboard).trim_end_matches('/').into(),
             dashboard: own.dashboard,
             observer: observer.clone(),
             keys: Arc::new(KeyFile::new(config.key_file.clone())),

@@ -25,7 +25,7 @@ pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
 pub const FILE_SYSTEMS: &[&str] = &["mke2fs", "mkfs.xfs", "mount", "losetup"];
 
 /// The Debian packages that start a service of the same name.
-const SERVERS: &[&str] = &["postgresql", "prometheus", "redis-server"];
+const SERVERS: &[&str] = &["nginx", "postgresql", "prometheus", "redis-server"];
 
 /// Returns the Debian 12 package that provides a program.
 fn package_of(program: &str) -> &str {

@@ -53,6 +53,8 @@ pub struct Members {
     pub address: String,
     /// The URL of this metad's dashboard. Empty if there is none.
     pub dashboard: String,
+    /// The URL at which people open the dashboard, without a final slash. It differs behind a reverse proxy.
+    pub web_url: String,
     pub observer: Arc<Observer>,
     pub keys: Arc<KeyFile>,
     pub raft: Raft,

@@ -53,7 +53,7 @@ export async function withToken(text) {
  * @returns {Promise<never>}
  */
 export async function withProvider(fresh) {
-  const { url } = await request('POST', '/session/oidc', { fresh });
+  const { url } = await request('POST', '/session/oidc', { fresh, path: location.pathname });
   sessionStorage.setItem('return', location.hash);
   location.assign(url);
   await new Promise((resolve) => addEventListener('pageshow', resolve, { once: true }));
@@ -64,7 +64,7 @@ export async function withProvider(fresh) {
 export function returnFromProvider() {
   const { code, state: flow, error } = Object.fromEntries(new URLSearchParams(location.search));
   if (!code && !error) return null;
-  history.replaceState(null, '', `/${sessionStorage.getItem('return') ?? ''}`);
+  history.replaceState(null, '', location.pathname + (sessionStorage.getItem('return') ?? ''));
   if (code) return request('POST', '/session/oidc/code', { code, state: flow ?? '' });
   // Anyone can make a link with this parameter, so the page shows only a keyword of it.
   return Promise.reject({ message: 'the provider has refused the login', code: /^[a-z_]{1,40}$/.exec(error)?.[0] });

@@ -3,6 +3,8 @@
 const FRESH_LOGIN_REQUIRED = 'E3122';
 /** The change is saved, but some daemons have not learned of it. */
 export const REVOCATION_NOT_IN_FORCE = 'E2108';
+/** The header `Authorization` would replace the password that the browser sends to a reverse proxy. */
+const TOKEN_HEADER = 'x-blockd-token';
 const RETRY_MS = 3000;
 const POLL_MS = 2000;
 const READ_TIMEOUT_MS = 60000;
@@ -10,6 +12,9 @@ const READ_TIMEOUT_MS = 60000;
 const CHANGE_TIMEOUT_MS = 130000;
 /** The server sends an overview every few seconds, even without a leader. */
 const SILENCE_MS = 15000;
+
+/** The dashboard's address without a final slash. A reverse proxy may serve it below a path. */
+export const ROOT = location.origin + location.pathname.replace(/\/[^/]*$/, '');
 
 export const state = {
   /**
@@ -98,7 +103,8 @@ function encode(method, route, fields, isDryRun) {
     // A URL with the word "undefined" could name another object.
     if (value === undefined || value === null) throw new Error(`${method} ${route} lacks its ${key}`);
     delete rest[key];
-    return encodeURIComponent(String(value));
+    // A slash is encoded twice, because a reverse proxy may turn `%2F` back into a slash.
+    return encodeURIComponent(String(value).replaceAll('/', '%2F'));
   });
   const flags = isDryRun ? { dry_run: true } : {};
   if (method === 'GET' || method === 'DELETE') return { target: filled + query({ ...rest, ...flags }) };
@@ -115,7 +121,7 @@ async function send(method, route, fields, { headers = {}, isDryRun = false } = 
   const { target, body } = encode(method, route, fields, isDryRun);
   let response, json;
   try {
-    response = await fetch(`/api/v1${target}`, {
+    response = await fetch(`${ROOT}/api/v1${target}`, {
       method,
       headers: body ? { ...headers, 'content-type': 'application/json' } : headers,
       body,
@@ -131,7 +137,7 @@ async function send(method, route, fields, { headers = {}, isDryRun = false } = 
   const error = response.ok ? null : json;
   if (error?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain()))
     return send(method, route, fields, { headers, isDryRun });
-  if (response.status === 401 && state.login && !headers.authorization) notify('logout');
+  if (response.status === 401 && state.login && !headers[TOKEN_HEADER]) notify('logout');
   if (!response.ok) throw { ...error, status: response.status };
   return json;
 }
@@ -187,7 +193,7 @@ export const absent = () => null;
  * @param {string} token
  * @returns {Promise<Login>}
  */
-export const openSession = (token) => send('POST', '/session', {}, { headers: { authorization: `Bearer ${token}` } });
+export const openSession = (token) => send('POST', '/session', {}, { headers: { [TOKEN_HEADER]: token } });
 
 /** @param {ArrayBuffer | Uint8Array} bytes */
 export const hex = (bytes) => Array.from(new Uint8Array(bytes), (byte) => byte.toString(16).padStart(2, '0')).join('');
@@ -205,7 +211,7 @@ let round = 0;
 export function follow() {
   unfollow();
   if (ownProject()) return pollProject();
-  stream = new EventSource('/api/v1/stream');
+  stream = new EventSource(`${ROOT}/api/v1/stream`);
   timer = setTimeout(recover, SILENCE_MS);
   stream.onerror = recover;
   stream.addEventListener('overview', (message) => {

@@ -235,14 +235,14 @@ function sidebar() {
     'aside',
     h(
       'div.brand',
-      h('img', { src: '/assets/logo.svg', alt: '' }),
+      h('img', { src: 'assets/logo.svg', alt: '' }),
       h('div', h('strong', 'blockd'), h('small', cluster?.name)),
     ),
     h(
       'nav',
       { 'aria-label': 'Pages' },
       Object.entries(SECTIONS).map(link),
-      h('a', { href: '/docs/', target: '_blank' }, icon('manual'), h('span.label', 'Manual')),
+      h('a', { href: 'docs/', target: '_blank' }, icon('manual'), h('span.label', 'Manual')),
     ),
     h(
       'div.account',
@@ -324,7 +324,7 @@ async function logInByLink(token) {
 function useLink() {
   if (!/^#(token|user)=/.test(location.hash)) return false;
   const { token, ...invited } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
-  history.replaceState(null, '', '/');
+  history.replaceState(null, '', location.pathname);
   if (token === undefined) leave(null, invited);
   else logInByLink(token).then(enter, leave);
   return true;

@@ -214,7 +214,7 @@ export function withManualLinks(content) {
   if (typeof content !== 'string') return content;
   return content
     .split(/\b(docs\/[\w/-]+\.md(?:#[\w-]+)?)/)
-    .map((part, index) => (index % 2 ? h('a.citation', { href: `/${part}`, target: '_blank' }, part) : part));
+    .map((part, index) => (index % 2 ? h('a.citation', { href: part, target: '_blank' }, part) : part));
 }
 
 /**

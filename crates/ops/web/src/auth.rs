@@ -16,7 +16,7 @@ use axum::response::Response;
 use client::control::Rpc;
 use errors::ErrorCode;
 use schema::roles::Callers;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 /// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
@@ -28,6 +28,9 @@ const BODY_MAX: usize = 32 << 10;
 /// The limit for the body that carries a configuration file.
 const APPLY_BODY_MAX: usize = 1 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Carries a token where a reverse proxy needs `Authorization` for its own password.
+const TOKEN_HEADER: &str = "x-blockd-token";
 
 /// The conditions for using a route.
 #[derive(Clone, Debug)]
@@ -42,18 +45,21 @@ pub struct Permission {
 /// The proof of identity in a request.
 #[derive(Clone, Copy, Debug)]
 pub enum Credential {
-    /// The digest of the token in the `Authorization` header.
+    /// The digest of the token in the header `Authorization` or `X-Blockd-Token`.
     Bearer(Fingerprint),
     Cookie(SessionId),
 }
 
 impl Credential {
-    /// Returns the request's credential. With an `Authorization` header, cookies are ignored.
+    /// Returns the request's credential. With a token, cookies are ignored. An `Authorization` header that has no token
+    /// of blockd is meant for a reverse proxy.
     pub fn of(request: &Parts) -> Option<Credential> {
-        if request.headers.contains_key(header::AUTHORIZATION) {
-            return bearer(&request.headers).map(Credential::Bearer);
+        if let Some(token) = request.headers.get(TOKEN_HEADER) {
+            return api::pki::api_token_hash(token.to_str().ok()?).map(Credential::Bearer);
         }
-        cookie(request, "").map(Credential::Cookie)
+        bearer(&request.headers)
+            .map(Credential::Bearer)
+            .or_else(|| cookie(request, "").map(Credential::Cookie))
     }
 }
 
@@ -61,7 +67,7 @@ impl Credential {
 pub fn cookie(request: &Parts, suffix: &str) -> Option<SessionId> {
     let lines = request.headers.get_all(header::COOKIE).into_iter().filter_map(|line| line.to_str().ok());
     let mut cookies = lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim().split_once('='));
-    let wanted = cookie_name(request) + suffix;
+    let wanted = cookie_name() + suffix;
     cookies.find(|(name, _)| *name == wanted).map(|(_, value)| SessionId::of(value))
 }
 
@@ -84,9 +90,11 @@ fn authority(request: &Parts) -> Option<Authority> {
     request.uri.authority().cloned().or_else(from_header)
 }
 
-/// Returns the name of the session cookie. Browsers share cookies among the ports of a host, so it includes the port.
-pub fn cookie_name(request: &Parts) -> String {
-    format!("__Host-blockd-{}", authority(request).and_then(|authority| authority.port_u16()).unwrap_or(443))
+/// Returns the name of the session cookie. Browsers share cookies among the ports and paths of a host, which may lead to
+/// several metads. Sessions end with the process, so each process can have a name of its own.
+pub fn cookie_name() -> String {
+    static TAG: LazyLock<String> = LazyLock::new(crate::login::random_text);
+    format!("__Host-blockd-{:.8}", *TAG)
 }
 
 /// Returns whether the browser attests that one of this server's own pages has made the request.

@@ -96,6 +96,8 @@ fn assemble(
     if let Some((key, _)) = path.iter().find(|(_, text)| text.is_empty()) {
         return Err(Error::malformed(format!("the {key} in its path is empty")));
     }
+    // nginx decodes `%2F` when it removes a prefix, so a client may encode the slash of a name twice.
+    let path = path.into_iter().map(|(key, text)| (key, text.replace("%2F", "/")));
     let fields = json_fields(&call.method.input());
     let find = |key: &str| fields.iter().find(|field| field.key == key);
     for (key, text) in query.into_iter().chain(path).chain(route.fixed.clone()) {

@@ -91,7 +91,9 @@ fn respond(files: &Files, path: &str) -> Response {
         None => format!("{}/index.html", path.trim_end_matches('/')),
     };
     if files.contains_key(&page) {
-        Redirect::temporary(&page).into_response()
+        // The address is relative, because a reverse proxy may have removed a prefix.
+        let to_root = "../".repeat(path.matches('/').count().saturating_sub(1));
+        Redirect::temporary(&format!("{to_root}{}", page.trim_start_matches('/'))).into_response()
     } else {
         StatusCode::NOT_FOUND.into_response()
     }
@@ -112,8 +114,10 @@ mod tests {
         std::os::unix::fs::symlink("../key", dir.path().join("book/link")).unwrap();
         let files = load(&dir.path().join("book"), "/m").unwrap();
 
-        for (path, page) in [("/m/guides/a.md", "/m/guides/a.html"), ("/m/", "/m/index.html")] {
-            assert_eq!(respond(&files, path).headers()[header::LOCATION], page);
+        for (path, to_root, page) in
+            [("/m/guides/a.md", "../..", "/m/guides/a.html"), ("/m/", "..", "/m/index.html")]
+        {
+            assert_eq!(respond(&files, path).headers()[header::LOCATION], format!("{to_root}{page}"));
             assert_eq!(respond(&files, page).status(), 200);
         }
         for path in ["/m/../key", "/m/link", "/m/guides/b.md"] {

@@ -12,7 +12,7 @@ interface SessionPaths {
   '/session/password': {
     post: Takes<{ name: string; password: string; code?: string; invitation?: string }> & Returns<Login>;
   };
-  '/session/oidc': { post: Takes<{ fresh: boolean }> & Returns<{ url: string }> };
+  '/session/oidc': { post: Takes<{ fresh: boolean; path?: string }> & Returns<{ url: string }> };
   '/session/oidc/code': { post: Takes<{ code: string; state: string }> & Returns<Login> };
 }
 

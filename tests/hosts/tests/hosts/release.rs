@@ -37,7 +37,7 @@ fn the_readme_leads_from_apt_to_a_volume_and_the_dashboard_on_debian_12_and_13()
         browser.open(word_with(&printed, "#user=admin")?)?;
         browser.fill("//input[@name='repeated']", PASSWORD)?;
         browser.fill("//input[@name='password']", &format!("{PASSWORD}{ENTER}"))?;
-        browser.wait_for("//nav/a[@href='/docs/']")?;
+        browser.wait_for("//nav/a[@href='docs/']")?;
         browser.visit("volumes")?;
         browser.wait_for("//main//a[contains(., 'web')]")?;
         hosts.iter().try_for_each(|host| read_manual(&browser, host))?;

@@ -102,10 +102,10 @@ async fn invite(metad: ClusterRpc, request: v1::InviteUserRequest) -> Result<v1:
     };
     let expires_ms = wall_ms() + INVITATION_TTL_MS;
     apply(&metad.members, &[], op.into()).await?;
-    let url = if metad.members.dashboard.is_empty() {
+    let url = if metad.members.web_url.is_empty() {
         String::new()
     } else {
-        format!("{}{path}", metad.members.dashboard)
+        format!("{}{path}", metad.members.web_url)
     };
     let not_in_force = if reset { Revoked::Credential.unreached(&metad.members).await? } else { Vec::new() };
     Ok(v1::Invitation { path, url, expires_ms, not_in_force })

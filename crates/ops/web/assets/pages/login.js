@@ -82,7 +82,7 @@ export function openLogin({ enter, draw, error, invited }) {
       h(
         'form.card',
         { key: mode, onsubmit },
-        h('img', { src: '/assets/logo.svg', alt: '' }),
+        h('img', { src: 'assets/logo.svg', alt: '' }),
         h('h1', title ?? 'Log in to blockd'),
         fields,
         error && failure(error),

@@ -1,6 +1,6 @@
 // Single sign-on and the dashboard's certificate.
 
-import { get, onRevision, request, state } from '../api.js';
+import { get, onRevision, ROOT, request, state } from '../api.js';
 import {
   checkbox,
   copyable,
@@ -23,7 +23,7 @@ const ownLoginWarning = () =>
   notice('warn', 'This ends your own session', 'Make sure that an administrator has a password.');
 
 function redirectUris() {
-  const origins = [location.origin, ...state.overview.cluster.metads.map(({ dashboard }) => dashboard)];
+  const origins = [ROOT, ...state.overview.cluster.metads.map(({ dashboard }) => dashboard)];
   return Array.from(new Set(origins.filter(Boolean)), (origin) => `${origin}/`).join('\n');
 }
 

@@ -1,6 +1,6 @@
 // Users and API tokens.
 
-import { get, getAll, hex, now, onRevision, randomHex, request, state } from '../api.js';
+import { get, getAll, hex, now, onRevision, ROOT, randomHex, request, state } from '../api.js';
 import { byName, CUT_OFF_ADVICE, copyable, field, select, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -51,7 +51,7 @@ async function invite(fields) {
     title: `Send this link to ${fields.name}`,
     text: `Its holder chooses the password. It works once, until ${format.timestamp(invitation.expires_ms)}, and is not shown again.`,
     fields: [
-      copyable(location.origin + invitation.path),
+      copyable(ROOT + invitation.path),
       unreached && effects(`The reset is not yet in force on ${unreached}.`, CUT_OFF_ADVICE),
     ],
   };

@@ -65,9 +65,9 @@ impl From<Caller> for Login {
     }
 }
 
-fn set_cookie(request: &Parts, suffix: &str, value: &str, lifetime: Duration) -> [(HeaderName, String); 1] {
+fn set_cookie(suffix: &str, value: &str, lifetime: Duration) -> [(HeaderName, String); 1] {
     let attributes = format!("Path=/; Max-Age={}; Secure; HttpOnly; SameSite=Strict", lifetime.as_secs());
-    [(header::SET_COOKIE, format!("{}{suffix}={value}; {attributes}", cookie_name(request)))]
+    [(header::SET_COOKIE, format!("{}{suffix}={value}; {attributes}", cookie_name()))]
 }
 
 fn address(request: &Parts) -> Option<IpAddr> {
@@ -100,10 +100,10 @@ async fn open(app: &App, request: &Parts, session: Session) -> Result<Response> 
     if let Some(previous) = auth::cookie(request, "") {
         app.sessions.close(previous);
     }
-    Ok((set_cookie(request, "", &cookie, LIFETIME), Json(Login::from(caller))).into_response())
+    Ok((set_cookie("", &cookie, LIFETIME), Json(Login::from(caller))).into_response())
 }
 
-/// Opens a session for the token in the `Authorization` header, and sets its cookie.
+/// Opens a session for the request's token, and sets its cookie.
 pub async fn log_in(
     State(app): Shared,
     Extension(caller): Extension<Caller>,
@@ -184,6 +184,9 @@ async fn check_password(app: &App, attempt: LogInRequest) -> Result<Session> {
 struct StartForm {
     #[serde(default)]
     fresh: bool,
+    /// The path of the start page, if a reverse proxy serves it elsewhere than at `/`.
+    #[serde(default)]
+    path: String,
 }
 
 /// Runs requests to the provider, of which anonymous clients can cause only a few at a time.
@@ -198,12 +201,12 @@ async fn ask_provider<T: Send + 'static>(
 
 /// Returns the provider's page, which sends the browser back to the dashboard's start page.
 pub async fn start_oidc(State(app): Shared, request: Parts, body: Body) -> Result<Response> {
-    let StartForm { fresh } = admit(&app, &request, body).await?;
+    let StartForm { fresh, path } = admit(&app, &request, body).await?;
     // Unlike `Host`, this header is right behind a reverse proxy. The provider accepts only registered addresses.
     let origin = request.headers.get(header::ORIGIN).and_then(|origin| origin.to_str().ok());
     let origin = origin.filter(|origin| origin.starts_with("https://") && origin.len() < 300);
-    let redirect_uri =
-        format!("{}/", origin.ok_or_else(|| Error::malformed("it has no valid Origin header"))?);
+    let origin = origin.ok_or_else(|| Error::malformed("it has no valid Origin header"))?;
+    let redirect_uri = format!("{origin}/{:.300}", path.trim_start_matches('/'));
     let site = app.read_site().await?;
     let provider = site.provider.ok_or_else(|| oidc::failure("no provider is set up"))?;
     let max_age = if fresh { Duration::ZERO } else { LIFETIME };
@@ -214,7 +217,7 @@ pub async fn start_oidc(State(app): Shared, request: Parts, body: Body) -> Resul
         must_be_fresh: fresh,
         started: Instant::now(),
     });
-    Ok((set_cookie(&request, FLOW_COOKIE, &cookie, FLOW_LIFETIME), Json(serde_json::json!({"url": url})))
+    Ok((set_cookie(FLOW_COOKIE, &cookie, FLOW_LIFETIME), Json(serde_json::json!({"url": url})))
         .into_response())
 }
 
@@ -264,13 +267,9 @@ pub async fn end_freshness(State(app): Shared, Extension(caller): Extension<Call
 }
 
 /// Ends the session of the request's cookie.
-pub async fn log_out(
-    State(app): Shared,
-    Extension(caller): Extension<Caller>,
-    request: Parts,
-) -> impl IntoResponse {
+pub async fn log_out(State(app): Shared, Extension(caller): Extension<Caller>) -> impl IntoResponse {
     if let Credential::Cookie(id) = caller.credential {
         app.sessions.close(id);
     }
-    (StatusCode::NO_CONTENT, set_cookie(&request, "", "", Duration::ZERO))
+    (StatusCode::NO_CONTENT, set_cookie("", "", Duration::ZERO))
 }

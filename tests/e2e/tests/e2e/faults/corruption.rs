@@ -97,7 +97,12 @@ fn a_guest_keeps_its_last_complete_backup_while_one_disk_is_unreadable() -> Resu
 
 /// Corrupts the blocks on n1 that are filled with `Z`, until the first 64 KiB at `uri` cannot be read.
 fn corrupt_pattern(cluster: &Cluster, uri: &str) -> Result<()> {
-    let drive = DriveFile::open(cluster, "n1")?;
+    corrupt_pattern_on(cluster, "n1", uri)
+}
+
+/// Like [`corrupt_pattern`], on any node.
+pub fn corrupt_pattern_on(cluster: &Cluster, node: &str, uri: &str) -> Result<()> {
+    let drive = DriveFile::open(cluster, node)?;
     // The cleaner may move a block just before its old place is corrupted.
     wait_until("a read to fail", 60, || {
         for (position, _) in drive.scan(drive.data_start..256 * MIB, &[b'Z'; 64])? {

@@ -246,7 +246,7 @@ fn screenshot(browser: &Browser, name: &str) -> Result<()> {
 }
 
 /// Checks that each page loads, and that it fits a desktop and a phone.
-fn tour(browser: &Browser, label: &str, pages: &[&str]) -> Result<()> {
+pub fn tour(browser: &Browser, label: &str, pages: &[&str]) -> Result<()> {
     for page in pages {
         browser.visit(page)?;
         for (width, height, scheme) in

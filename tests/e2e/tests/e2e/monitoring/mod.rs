@@ -8,6 +8,7 @@ mod doctor;
 mod forms;
 pub mod http;
 mod login;
+mod nginx;
 mod node;
 mod oidc;
 mod operations;

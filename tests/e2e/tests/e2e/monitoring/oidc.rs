@@ -23,6 +23,8 @@ fn a_provider_admits_mapped_groups_and_its_codes_cannot_be_misused() -> Result<(
         page.send("POST /session/oidc/code", response)
     };
 
+    let below_path = anonymous.send("POST /session/oidc", json!({"path": "/blockd/"}))?.expect(200)?;
+    ensure!(below_path.body.contains("%2Fblockd%2F"), "the redirect URI lacks the path: {}", below_path.body);
     let ann = attack_the_code(&cluster, &anonymous)?;
     ann.call("POST /join-tokens")?.expect(200)?;
     cluster.refused("token create ci --user ann", "E3128")?;
