@@ -3933,15 +3933,12 @@ impl ::prost::Name for CertificateSet {
         "/blockd.stored.CertificateSet".into()
     }
 }
-/// The problems that were announced to the `AlertTarget` of the same name, and whose end has not been.
+/// The incidents of the `AlertTarget` of the same name, and which of them were announced to it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Announced {
-    /// A digest of the target's URL and recipients. The row does not apply once they have changed.
-    #[prost(string, required, tag = "1")]
-    pub audience: ::prost::alloc::string::String,
-    /// The problems.
-    #[prost(message, repeated, tag = "2")]
-    pub problems: ::prost::alloc::vec::Vec<::schema::rows::Problem>,
+    /// The incidents.
+    #[prost(message, required, tag = "4")]
+    pub log: ::schema::rows::IncidentLog,
     /// The log index at which this row was last written.
     #[prost(uint64, required, tag = "3")]
     pub revision: u64,
@@ -3974,7 +3971,7 @@ impl ::prost::Name for AlertTargetSet {
         "/blockd.stored.AlertTargetSet".into()
     }
 }
-/// Removes a target, and forgets the problems that were announced to it.
+/// Removes a target, and forgets its incidents.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct AlertTargetRemove {
     #[prost(string, required, tag = "1")]
@@ -3990,12 +3987,12 @@ impl ::prost::Name for AlertTargetRemove {
         "/blockd.stored.AlertTargetRemove".into()
     }
 }
-/// Replaces the announced problems of a target. It is refused if the target is gone.
+/// Replaces the incidents of a target. It is refused if the target is gone.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AlertsAnnounced {
     #[prost(string, required, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Its `revision` must be the current one, which is 0 without a row.
+    /// Its `revision` must be the current one.
     #[prost(message, required, tag = "2")]
     pub announced: Announced,
 }

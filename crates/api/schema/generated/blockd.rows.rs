@@ -2423,6 +2423,9 @@ pub struct AlertTarget {
     /// The authorities to trust in addition to those of the host, in PEM encoding. Such a file may also contain a key.
     #[prost(string, required, tag = "7")]
     pub ca_pem: ::prost::alloc::string::String,
+    /// The URL of an HTTP proxy, which may contain a password.
+    #[prost(string, required, tag = "8")]
+    pub proxy: ::prost::alloc::string::String,
 }
 impl ::prost::Name for AlertTarget {
     const NAME: &'static str = "AlertTarget";
@@ -2458,6 +2461,18 @@ pub struct Problem {
     /// Further lines: the evidence, what blockd does by itself, and the next command.
     #[prost(string, repeated, tag = "7")]
     pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The name of the node that has the problem, or its drive or metad. May be empty.
+    #[prost(string, required, tag = "8")]
+    pub node: ::prost::alloc::string::String,
+    /// Whether the latest diagnosis lists it.
+    #[prost(bool, required, tag = "9")]
+    pub is_present: bool,
+    /// Whether it has been absent for long enough to count as ended.
+    #[prost(bool, required, tag = "10")]
+    pub is_over: bool,
+    /// The first version of its incident that announces it.
+    #[prost(uint32, required, tag = "11")]
+    pub version: u32,
 }
 impl ::prost::Name for Problem {
     const NAME: &'static str = "Problem";
@@ -2467,6 +2482,71 @@ impl ::prost::Name for Problem {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.Problem".into()
+    }
+}
+/// A root cause and its consequences, from the first of them until the last one is over.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AlertIncident {
+    /// Identifies it in all its messages.
+    #[prost(string, required, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// When it was opened, in Unix milliseconds.
+    #[prost(uint64, required, tag = "2")]
+    pub opened_ms: u64,
+    /// When it was closed, in Unix milliseconds.
+    #[prost(uint64, optional, tag = "3")]
+    pub closed_ms: ::core::option::Option<u64>,
+    /// Its problems. The first one is the root cause.
+    #[prost(message, repeated, tag = "4")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// Counts the changes that need a message, from 1.
+    #[prost(uint32, required, tag = "5")]
+    pub version: u32,
+    /// The latest version that the target has received, or 0.
+    #[prost(uint32, required, tag = "6")]
+    pub delivered: u32,
+}
+impl ::prost::Name for AlertIncident {
+    const NAME: &'static str = "AlertIncident";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.AlertIncident".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.AlertIncident".into()
+    }
+}
+/// The incidents of one target that are open, or whose end it has not received. The two times are the cluster's uptime.
+/// That clock stops without a leader, so a metad's local log of such outages uses Unix milliseconds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IncidentLog {
+    /// The incidents, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub incidents: ::prost::alloc::vec::Vec<AlertIncident>,
+    /// Counts the changes that must be stored. New texts are not among them, because many contain counts or times.
+    #[prost(uint64, required, tag = "2")]
+    pub changes: u64,
+    /// The number of closed incidents that were dropped undelivered, to bound the log.
+    #[prost(uint32, required, tag = "3")]
+    pub omitted: u32,
+    /// The number of incidents since the latest summary.
+    #[prost(uint32, required, tag = "4")]
+    pub opened: u32,
+    /// When the target last received a message.
+    #[prost(uint64, required, tag = "5")]
+    pub sent_ms: u64,
+    /// When it last received a summary, or was set.
+    #[prost(uint64, required, tag = "6")]
+    pub summarized_ms: u64,
+}
+impl ::prost::Name for IncidentLog {
+    const NAME: &'static str = "IncidentLog";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.IncidentLog".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.IncidentLog".into()
     }
 }
 /// The result so far of a reboot, a shutdown, a fire drill or a drive's replacement.

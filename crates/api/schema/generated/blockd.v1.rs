@@ -8549,7 +8549,7 @@ pub struct SetAlertTargetRequest {
     #[prost(enumeration = "AlertKind", tag = "2")]
     pub kind: i32,
     /// For e-mail, `smtp://HOST` (STARTTLS, port 587), `smtps://HOST` (TLS, port 465) or `smtp+insecure://HOST` (port 25),
-    /// optionally with a port. Otherwise the URL of the ntfy topic, the Gotify server or the webhook.
+    /// optionally with a port. Otherwise the URL of the ntfy topic, the Gotify server, the webhook or the heartbeat.
     #[prost(string, tag = "3")]
     pub url: ::prost::alloc::string::String,
     /// The sender of e-mail.
@@ -8564,12 +8564,15 @@ pub struct SetAlertTargetRequest {
     /// That user's password, the token of a Gotify application, or a bearer token for ntfy or a webhook.
     #[prost(string, tag = "7")]
     pub secret: ::prost::alloc::string::String,
-    /// The certificate of the server's authority in PEM encoding, unless the hosts trust it.
+    /// The certificate of the server or of its authority in PEM encoding, unless the hosts trust it.
     #[prost(string, tag = "8")]
     pub ca_pem: ::prost::alloc::string::String,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "9")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The URL of an HTTP proxy, for any kind but e-mail. By default, metad's environment decides.
+    #[prost(string, tag = "10")]
+    pub proxy: ::prost::alloc::string::String,
 }
 impl ::prost::Name for SetAlertTargetRequest {
     const NAME: &'static str = "SetAlertTargetRequest";
@@ -8648,6 +8651,9 @@ pub struct AlertTarget {
     /// The SHA-256 digest of its whole URL in hexadecimal, with which a script can tell whether the URL must change.
     #[prost(string, tag = "10")]
     pub url_sha256: ::prost::alloc::string::String,
+    /// Whether it has a proxy.
+    #[prost(bool, tag = "11")]
+    pub has_proxy: bool,
 }
 impl ::prost::Name for AlertTarget {
     const NAME: &'static str = "AlertTarget";
@@ -8673,6 +8679,8 @@ pub enum AlertKind {
     Gotify = 3,
     /// A POST request with JSON, whose field `text` Slack and similar chat servers display.
     Webhook = 4,
+    /// A GET request every minute while alerts can be sent, for a service that raises an alarm when the requests stop.
+    Heartbeat = 5,
 }
 impl AlertKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -8686,6 +8694,7 @@ impl AlertKind {
             Self::Ntfy => "ALERT_KIND_NTFY",
             Self::Gotify => "ALERT_KIND_GOTIFY",
             Self::Webhook => "ALERT_KIND_WEBHOOK",
+            Self::Heartbeat => "ALERT_KIND_HEARTBEAT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -8696,6 +8705,7 @@ impl AlertKind {
             "ALERT_KIND_NTFY" => Some(Self::Ntfy),
             "ALERT_KIND_GOTIFY" => Some(Self::Gotify),
             "ALERT_KIND_WEBHOOK" => Some(Self::Webhook),
+            "ALERT_KIND_HEARTBEAT" => Some(Self::Heartbeat),
             _ => None,
         }
     }

@@ -68,11 +68,13 @@ impl Command {
     "alert set phone ntfy https://ntfy.example.com/storage",
     "alert set push gotify https://gotify.example.com --secret-file token",
     "alert set chat webhook https://chat.example.com/hooks/abc",
+    "alert set alive heartbeat https://monitor.example.com/ping/abc",
 ))]
 pub struct Set {
     /// Name of the target.
     name: String,
-    /// `email`, `ntfy`, `gotify`, or `webhook` for Slack and similar services.
+    /// `email`, `ntfy`, `gotify`, `webhook` for Slack and similar services, or `heartbeat` for a URL that is requested
+    /// every minute while alerts can be sent.
     kind: v1::AlertKind,
     /// The URL, or `-` to read it from standard input, which keeps it out of the shell's history.
     url: String,
@@ -88,9 +90,12 @@ pub struct Set {
     /// File with that user's password, or with the token for another kind of server.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// File with the certificate of the server's authority, unless the hosts trust it.
+    /// File with the certificate of the server or of its authority, unless the hosts trust it.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+    /// HTTP proxy for any kind but e-mail, such as `http://proxy.lan:3128`.
+    #[arg(long, value_name = "URL")]
+    proxy: Option<String>,
 }
 
 impl Set {
@@ -106,6 +111,7 @@ impl Set {
             user: self.smtp_user.unwrap_or_default(),
             secret: contents(self.secret_file)?.trim_end_matches(['\r', '\n']).into(),
             ca_pem: contents(self.ca_file)?,
+            proxy: self.proxy.unwrap_or_default(),
             request_id: request_id(),
         };
         let change = context.change(&format!("set alert target {name}"))?;

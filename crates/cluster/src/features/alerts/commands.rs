@@ -1,4 +1,4 @@
-//! The commands for the targets of alerts, and for the problems that they know of.
+//! The commands for the targets of alerts, and for their incidents.
 
 use super::{Leader, announced, targets, unknown_target};
 use crate::core::commands::answer::AdminResponse;
@@ -38,6 +38,16 @@ impl Apply for AlertTargetSet {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let AlertTargetSet { name, target } = self;
         check_name(name)?;
+        if targets(state).get(name).is_none_or(|old| old.url != target.url || old.to != target.to) {
+            // New recipients know of no incident. Those that a wrong address has kept from them are still sent.
+            let mut log = announced(state, name).map(|row| row.log.clone()).unwrap_or_default();
+            for incident in &mut log.incidents {
+                incident.delivered = 0;
+            }
+            log.summarized_ms = state.uptime_ms();
+            let row = Announced { log, revision: state.applied().0 };
+            state.features.alerts.announced.insert(name.clone(), row);
+        }
         state.features.alerts.targets.insert(name.clone(), target.clone());
         let text = format!("Set alert target {name} ({})", target.kind());
         state.log_event(at, NewEvent::info(EventKind::AlertTargetSet, &text));

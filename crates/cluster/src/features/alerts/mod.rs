@@ -1,4 +1,4 @@
-//! Where alerts go, and which problems each target has been notified of. metad sends them.
+//! Where alerts go, and which incidents each target has been notified of. metad sends them.
 
 mod commands;
 #[cfg(test)]
@@ -36,7 +36,7 @@ pub fn targets(state: &MetaState) -> &BTreeMap<String, AlertTarget> {
     &state.features.alerts.targets
 }
 
-/// Returns the open problems that were announced to a target, unless it has never had an alert.
+/// Returns the incidents of a target, if it exists.
 pub fn announced<'a>(state: &'a MetaState, target: &str) -> Option<&'a Announced> {
     state.features.alerts.announced.get(target)
 }

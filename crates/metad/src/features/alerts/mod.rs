@@ -1,6 +1,7 @@
 //! The calls that manage the targets of alerts. `alerts.proto` documents them.
 
 pub mod notifier;
+mod outages;
 
 use crate::access::refuse;
 use crate::rpc::convert::refused;
@@ -17,7 +18,7 @@ use schema::rows::AlertTarget;
 use schema::rpc;
 use std::collections::BTreeMap;
 use tonic::Status;
-use web::monitor::alerts::{self, Change, Message};
+use web::monitor::alerts::{self, Kind, Message, incidents};
 
 pub fn register(routes: &mut Routes) {
     routes.unary(rpc::SetAlertTarget, set);
@@ -29,6 +30,25 @@ pub fn register(routes: &mut Routes) {
 async fn current_targets(members: &Members) -> Result<BTreeMap<String, AlertTarget>, Status> {
     members.leadership.confirm().await?;
     Ok(members.driver.read(|state| targets(state).clone()).await?)
+}
+
+/// Returns a message from this metad without incidents. If it serves no dashboard, the link leads to that of another.
+fn blank_message(
+    members: &Members,
+    kind: Kind,
+    cluster: &str,
+    sample: Option<&v1::ClusterSample>,
+) -> Message {
+    let others = sample.into_iter().flat_map(|sample| &sample.metads).filter(|metad| metad.up);
+    let mut urls = std::iter::once(&members.web_url).chain(others.map(|metad| &metad.dashboard));
+    Message {
+        kind,
+        cluster: cluster.into(),
+        sender: members.host_name(),
+        time_ms: platform::wall_ms(),
+        dashboard: urls.find(|url| !url.is_empty()).cloned(),
+        ..Message::default()
+    }
 }
 
 /// Notes the outcome of a delivery.
@@ -62,6 +82,7 @@ async fn list(metad: ClusterRpc, _: v1::ListRequest) -> Result<v1::AlertTargets,
         url_sha256: api::pki::Fingerprint::of(target.url.as_bytes()).to_string(),
         has_secret: !target.secret.is_empty(),
         has_ca: !target.ca_pem.is_empty(),
+        has_proxy: !target.proxy.is_empty(),
         name,
         from: target.from,
         to: target.to,
@@ -77,14 +98,15 @@ fn invalid(cause: &str) -> Status {
 
 async fn set(metad: ClusterRpc, request: v1::SetAlertTargetRequest) -> Result<v1::Done, Status> {
     let kind = request.kind();
-    let v1::SetAlertTargetRequest { name, url, from, to, user, secret, ca_pem, request_id, .. } = request;
+    let v1::SetAlertTargetRequest { name, url, from, to, user, secret, ca_pem, proxy, request_id, .. } =
+        request;
     if !schema::backups::is_valid_name(&name) {
         return Err(invalid("its name must have 1 to 64 letters, digits, '-', '_' or '.'"));
     }
     if kind == AlertKind::Unspecified {
-        return Err(invalid("its kind must be email, ntfy, gotify or webhook"));
+        return Err(invalid("its kind must be email, ntfy, gotify, webhook or heartbeat"));
     }
-    let target = AlertTarget { kind: kind.into(), url, from, to, user, secret, ca_pem };
+    let target = AlertTarget { kind: kind.into(), url, from, to, user, secret, ca_pem, proxy };
     alerts::check(&target).map_err(|cause| invalid(&cause))?;
     metad.members.submit(&request_id, AlertTargetSet { name, target }.into()).await?;
     Ok(v1::Done {})
@@ -103,10 +125,10 @@ async fn test(metad: ClusterRpc, request: v1::TestAlertTargetRequest) -> Result<
     let target =
         current_targets(members).await?.remove(name).ok_or_else(|| refused(&unknown_target(name)))?;
     dry_run::stop()?;
-    let status = members.observer.sample(members).await?.status.unwrap_or_default();
-    let change = Change { open: alerts::problems(&status), ..Change::default() };
-    let message =
-        Message { cluster: status.name, sender: members.host_name(), time_ms: platform::wall_ms(), change };
+    let sample = members.observer.sample(members).await?;
+    let status = sample.status.clone().unwrap_or_default();
+    let incidents = incidents::preview(&alerts::problems(&status));
+    let message = Message { incidents, ..blank_message(members, Kind::Test, &status.name, Some(&sample)) };
     let result = alerts::send(target.clone(), message).await;
     note(members, name, &target, &result);
     result.map(|()| v1::Done {}).map_err(|cause| {

@@ -6,9 +6,15 @@ import { h } from '../dom.js';
 import { action, actionColumn, badge, listCard } from '../widgets.js';
 
 /** @type {Record<Api.AlertKind, string>} */
-const KINDS = { email: 'E-mail', ntfy: 'ntfy', gotify: 'Gotify', webhook: 'Webhook (Slack and others)' };
+const KINDS = {
+  email: 'E-mail',
+  ntfy: 'ntfy',
+  gotify: 'Gotify',
+  webhook: 'Webhook (Slack and others)',
+  heartbeat: 'Heartbeat (a request every minute)',
+};
 /** @type {Record<string, string>} */
-const URL_LABELS = { ntfy: 'URL of the topic', gotify: 'URL of the server', webhook: 'URL' };
+const URL_LABELS = { ntfy: 'URL of the topic', gotify: 'URL of the server', webhook: 'URL', heartbeat: 'URL' };
 const SCHEMES = [
   ['smtp', 'STARTTLS (port 587)'],
   ['smtps', 'TLS (port 465)'],
@@ -47,8 +53,8 @@ export const setAlertTarget = task(async (old) => {
   return {
     title: old ? `Edit target ${old.name}` : 'Add a target for alerts',
     text: old
-      ? 'The cluster never reveals a stored URL, password, token or certificate. Enter them again.'
-      : 'The target gets one message when a problem begins, and one when it ends.',
+      ? 'The cluster never reveals a stored URL, password, token, proxy or certificate. Enter them again.'
+      : 'The target gets a message when an incident begins and ends, a daily reminder, and a weekly summary.',
     fields: (values) => [
       !old && textField('Name', 'name', { readonly: Boolean(savedName) }),
       field('Kind', select('kind', Object.entries(KINDS), old?.kind)),
@@ -56,9 +62,10 @@ export const setAlertTarget = task(async (old) => {
         ? [
             textField(URL_LABELS[values.kind], 'url', { type: 'url' }),
             secretField('Token', 'token', values.kind === 'gotify'),
+            optionalField('Proxy', 'proxy', '', 'Such as http://proxy.lan:3128. Empty if the hosts need none.'),
           ]
         : mailFields(values, old),
-      folded('Private certificate authority', textArea('Certificate (PEM)', 'ca', {})),
+      folded('Private authority or self-signed certificate', textArea('Certificate (PEM)', 'ca', {})),
     ],
     submit: 'Save and test',
     async run(values, show) {
@@ -77,6 +84,7 @@ export const setAlertTarget = task(async (old) => {
         user: values.user,
         secret: values.password ?? values.token,
         ca_pem: values.ca,
+        proxy: values.proxy,
       });
       savedName = name;
       show(h('p', 'Sending a test message…'));

@@ -1,10 +1,12 @@
-//! Alerts by e-mail, with aiosmtpd as the mail server.
+//! Alerts by e-mail, with aiosmtpd as the mail server, by webhook and as heartbeats.
 
 use super::http::Https;
-use anyhow::{Result, ensure};
+use super::terminal::{SECRET_PATH, listen};
+use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, Process, Run, eventually, prerequisites, wait_until};
 use serde_json::{Value, json};
 use std::process::Command;
+use std::time::Duration;
 
 const TIMEOUT_SECS: u64 = 180;
 const ADDRESSES: &str = "--from blockd@example.com --to ann@example.com --to bob@example.com";
@@ -61,11 +63,11 @@ fn mail_needs_a_trusted_server_and_the_password_which_is_never_shown() -> Result
     };
     let mut printed = cluster.refused(&set("smtp+insecure", plain, LOGIN), "E3180")?.stderr;
     for (command, reason) in [
+        (set("smtp", starttls, &format!("{LOGIN} --to gone@example.com")), "550"),
         (set("smtp", plain, LOGIN), "STARTTLS"),
         (set("smtp", starttls, "--smtp-user ann --secret-file right"), "certificate"),
         (set("smtps", tls, "--smtp-user ann --secret-file right"), "certificate"),
         (set("smtp", starttls, LOGIN).replace("127.0.0.1", "localhost"), "certificate"),
-        (set("smtp", starttls, &format!("{LOGIN} --to gone@example.com")), "550"),
         (set("smtp", starttls, &LOGIN.replace("right", "wrong")), "535"),
     ] {
         cluster.ctl(&command)?;
@@ -119,12 +121,9 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
     wait_for(&cluster, "METAD_NO_QUORUM", "m3")?;
     // No process remains that remembers any of the messages.
     wait_until("m3 to store its message", TIMEOUT_SECS, || {
-        Ok(!cluster
-            .program("find")
-            .arg(cluster.dir().join("m3"))
-            .words("-name alerts.json")
-            .run()?
-            .is_empty())
+        let mut grep = cluster.program("grep");
+        grep.words(r#"-r --include alerts.json "delivered":1"#).arg(cluster.dir().join("m3"));
+        Ok(grep.outcome()?.status.success())
     })?;
     cluster.kill("m3")?;
     cluster.start("m1 m2 m3")?;
@@ -135,5 +134,53 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
     wait_for(&cluster, "Resolved: Node", "n4")?;
     assert_eq!(count(&cluster, "NODE_DOWN", "n4")?, 1);
     assert_eq!(count(&cluster, "METAD_NO_QUORUM", "m3")?, 1);
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "waits for half a minute"]
+fn a_node_in_maintenance_raises_no_alert_but_another_node_does() -> Result<()> {
+    let cluster = Host::shared()?.cluster(5).start()?;
+    let (origin, messages) = listen()?;
+    cluster.create_volume("v", "8MiB")?;
+    wait_until("a healthy cluster", TIMEOUT_SECS, || Ok(cluster.json("status")?["health"] == "HEALTH_OK"))?;
+    cluster.ctl(&format!("alert set chat webhook {origin}{SECRET_PATH}"))?;
+    let replicas = cluster.replicas("v")?;
+    let planned = &replicas[0];
+    let spare = cluster.nodes().into_iter().find(|node| !replicas.contains(node)).context("no spare node")?;
+    let expect_only = |node: &str| -> Result<()> {
+        let message = messages.recv_timeout(Duration::from_secs(TIMEOUT_SECS))?;
+        let news = message.list("incidents")?.iter().filter(|incident| incident["state"] != "open");
+        ensure!(
+            news.count() == 1 && message["incidents"][0]["key"] == format!("NODE_DOWN/{node}"),
+            "{message}"
+        );
+        ensure!(message.string("text")?.contains("\nDashboard: https://"), "{message}");
+        Ok(())
+    };
+    cluster.ctl(&format!("node maintenance on {planned}"))?;
+    cluster.kill(planned)?;
+    // An alert about the planned work would arrive before the one about this later failure, or together with it.
+    cluster.kill(&spare)?;
+    expect_only(&spare)?;
+    cluster.ctl(&format!("node maintenance off {planned}"))?;
+    expect_only(planned)?;
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs aiosmtpd"]
+fn each_leader_sends_heartbeats_to_a_server_with_a_self_signed_certificate() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    let (_server, _) = start_server(&cluster)?;
+    let url = std::fs::read_to_string(cluster.path("heartbeat-url"))?;
+    cluster.ctl(&format!("alert set alive heartbeat {url}"))?;
+    cluster.refused("alert test alive", "E3181")?.mentions(&["certificate"])?;
+    cluster.ctl(&format!("alert set alive heartbeat {url} --ca-file smtp.pem"))?;
+    let beat = cluster.path("heartbeat");
+    wait_until("a heartbeat", TIMEOUT_SECS, || Ok(beat.exists()))?;
+    cluster.kill("metad-leader")?;
+    std::fs::remove_file(&beat)?;
+    wait_until("a heartbeat of the next leader", TIMEOUT_SECS, || Ok(beat.exists()))?;
     cluster.destroy()
 }

@@ -2,6 +2,7 @@
 
 The first two require a login. The file `ports` gets the three ports, and `mails` one line of JSON per message.
 Like strict servers, they refuse a mail that lacks a header, and certain names in the greeting.
+A request to the HTTPS server that `heartbeat-url` names creates the file `heartbeat`.
 The optional argument is the address on which to listen.
 """
 
@@ -43,6 +44,13 @@ def authenticate(server, session, envelope, mechanism, data):
     return AuthResult(success=(data.login, data.password) == (b"ann", b"s3cr3t-right"), handled=False)
 
 
+async def receive_heartbeat(reader, writer):
+    await reader.readuntil(b"\r\n\r\n")
+    pathlib.Path("heartbeat").touch()
+    writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+    writer.close()
+
+
 async def main():
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain("smtp.pem", "smtp.key")
@@ -59,6 +67,8 @@ async def main():
         await listen(tls, auth_require_tls=False, **login),
         await listen(None),
     ]
+    https = await asyncio.start_server(receive_heartbeat, address, 0, ssl=tls)
+    pathlib.Path("heartbeat-url").write_text(f"https://{address}:{https.sockets[0].getsockname()[1]}/")
     pathlib.Path("mails").touch()
     pathlib.Path("ports").write_text(json.dumps(ports))
     await asyncio.Event().wait()

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-const SECRET_PATH: &str = "/hooks/s3cr3t-path";
+pub const SECRET_PATH: &str = "/hooks/s3cr3t-path";
 const TIMEOUT_SECS: u64 = 90;
 
 /// A program whose output can be read while it runs. It is killed when dropped.
@@ -68,7 +68,7 @@ impl Drop for Background {
 }
 
 /// Starts an HTTP server. Returns its origin, and the messages that are posted to [`SECRET_PATH`].
-fn listen() -> Result<(String, Receiver<Value>)> {
+pub fn listen() -> Result<(String, Receiver<Value>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let (sender, messages) = mpsc::channel();
     let origin = format!("http://{}", listener.local_addr()?);

@@ -11,6 +11,9 @@ pub fn repair(evidence: &Evidence, finding: &Finding) -> Repair {
     let mut repair = Repair { kind: kind.into(), ..Repair::default() };
     match &finding.scope {
         Scope::Node(id) => repair.node = evidence.node_name(*id),
+        Scope::Metad(id) => {
+            repair.node = evidence.node_beside(*id).map(|node| node.name.clone()).unwrap_or_default()
+        }
         Scope::Drive(id) => {
             repair.drive = drive_id(*id);
             repair.node = evidence.drive(*id).map(|(drive, _)| drive.node_name.clone()).unwrap_or_default();

@@ -1,24 +1,103 @@
 //! The words of an alert. `docs/reference/formats.md` describes its JSON.
 
-use super::tracker::Change;
-use proto::text::format_date;
-use schema::rows::Problem;
+use errors::health_codes as codes;
+use proto::text::{count, format_date, text_if};
+use schema::rows::{AlertIncident, Problem};
+use serde::Serialize;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// The most bytes of a title.
 const TITLE_MAX: usize = 150;
+/// Discord refuses more characters than this, which is the lowest limit among the common chat servers.
+const CHAT_MAX: usize = 2000;
+/// The most bytes of a mail's text.
+const BODY_MAX: usize = 32 << 10;
+const SHORTENED: &str = "\nThis message is shortened. Run blockctl status for the rest.";
+
+/// What guests notice of the problems with these codes, worst first.
+const IMPACTS: &[(&[&str], &str)] = &[
+    (&[codes::VOLUME_DAMAGED], "Guests get read errors, because data is lost"),
+    (&[codes::VOLUME_STALLED], "Guests are waiting for I/O"),
+    (
+        &[codes::VOLUME_UNAVAILABLE, codes::VOLUME_FROZEN, codes::KEY_MISSING],
+        "Guests cannot use some volumes",
+    ),
+    (&[codes::VOLUME_BELOW_MIN], "Guests cannot write to some volumes"),
+    (&[codes::DRIVE_FULL], "Guests' writes can fail for lack of space"),
+    (&[codes::REPLICA_DIFFERS], "Guests may read wrong data"),
+    (&[codes::METAD_NO_QUORUM, codes::KEYS_UNAVAILABLE], "Guests may be unable to start"),
+    (
+        &[codes::DRIVE_SLOW, codes::VOLUME_SLOW, "LINK_LOSSY", "LINK_SLOW", "HOST_OVERLOADED"],
+        "Guests may notice slow I/O",
+    ),
+    (&[codes::NODE_DOWN, codes::NODE_FLAPPING], "Only guests on a failed node are affected"),
+];
+
+/// The occasion of a message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// An administrator tests the target.
+    #[default]
+    Test,
+    /// An incident has news.
+    Health,
+    /// Incidents are still open a day after the latest message.
+    Reminder,
+    /// A week has passed.
+    Summary,
+}
+
+/// What a message says about an incident, in the order of the text.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Opened,
+    Updated,
+    Missed,
+    Resolved,
+    Open,
+}
+
+fn state(incident: &AlertIncident) -> State {
+    match (incident.closed_ms, incident.delivered) {
+        (Some(_), 0) => State::Missed,
+        (Some(_), _) => State::Resolved,
+        (None, 0) => State::Opened,
+        (None, delivered) if delivered < incident.version => State::Updated,
+        (None, _) => State::Open,
+    }
+}
+
+/// The order in which lines get space in a short message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Weight {
+    Cause,
+    Error,
+    Detail,
+    Context,
+}
 
 /// An alert, or a test of a target.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
+    /// Its occasion.
+    pub kind: Kind,
     /// The name of the cluster.
     pub cluster: String,
     /// The name of the host that sends it.
     pub sender: String,
     /// When it is sent, in Unix milliseconds.
     pub time_ms: u64,
-    /// The news. A test has only open problems.
-    pub change: Change,
+    /// The URL of a dashboard, without a final slash.
+    pub dashboard: Option<String>,
+    /// The open incidents, and those whose end is news.
+    pub incidents: Vec<AlertIncident>,
+    /// The number of further incidents that the target has missed.
+    pub omitted: u32,
+    /// The figures of a summary, as sentences.
+    pub figures: String,
 }
 
 /// Returns at most `max` bytes of `text`, and marks a cut.
@@ -27,78 +106,221 @@ pub(super) fn shorten(text: &str, max: usize) -> String {
 }
 
 /// Returns `None` for no problems, and otherwise whether one of them is an error.
-fn worst(problems: &[Problem]) -> Option<bool> {
-    problems.iter().map(|problem| problem.is_error).max()
+fn worst<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Option<bool> {
+    problems.into_iter().map(|problem| problem.is_error).max()
 }
 
 fn severity(worst: Option<bool>) -> &'static str {
     worst.map_or("ok", |is_error| if is_error { "error" } else { "warn" })
 }
 
+/// Returns the problems of an open incident that are not over.
+fn open(incident: &AlertIncident) -> Vec<&Problem> {
+    incident.problems.iter().filter(|problem| incident.closed_ms.is_none() && !problem.is_over).collect()
+}
+
+/// Returns the problems that the target has not heard of.
+fn new(incident: &AlertIncident) -> Vec<&Problem> {
+    let has_news = state(incident) < State::Resolved;
+    incident.problems.iter().filter(|problem| has_news && problem.version > incident.delivered).collect()
+}
+
+fn resolved(incident: &AlertIncident) -> Vec<&Problem> {
+    if incident.closed_ms.is_some() { incident.problems.iter().collect() } else { Vec::new() }
+}
+
+/// Returns the problem that stands for an incident. A resync, for example, outlasts its root cause.
+fn headline(incident: &AlertIncident) -> Option<&Problem> {
+    open(incident).first().copied().or(incident.problems.first())
+}
+
+/// Returns the lines about an incident. Problems with the same code share one, because each volume can have its own.
+fn describe(incident: &AlertIncident) -> Vec<(Weight, String)> {
+    let mut lines = Vec::new();
+    let mut described = BTreeSet::new();
+    let has_ended = |problem: &Problem| problem.is_over || incident.closed_ms.is_some();
+    for (place, problem) in incident.problems.iter().enumerate() {
+        let Problem { code, action, .. } = problem;
+        let is_over = has_ended(problem);
+        if !described.insert((code, is_over)) {
+            continue;
+        }
+        let more = incident
+            .problems
+            .iter()
+            .filter(|other| other.code == *code && has_ended(other) == is_over)
+            .count()
+            - 1;
+        let text = problem.text.clone() + &text_if(more > 0, format!(" (and {more} more like it)"));
+        let weight = match place {
+            0 => Weight::Cause,
+            _ if problem.is_error => Weight::Error,
+            _ => Weight::Detail,
+        };
+        if place == 0 && state(incident) == State::Missed {
+            let from = format_date(incident.opened_ms);
+            let to = format_date(incident.closed_ms.unwrap_or_default());
+            lines.push((
+                weight,
+                format!(
+                    "Resolved before it could be reported: {code}: {text}. It was open from {from} to {to}."
+                ),
+            ));
+        } else if is_over {
+            // A closed incident may have passed a consequence on to another one.
+            if problem.is_over {
+                lines.push((weight, format!("Resolved: {text}.")));
+            }
+        } else if weight == Weight::Detail {
+            lines.push((weight, format!("Consequence: {text}.")));
+        } else {
+            lines.push((weight, format!("{code}: {text}. Action: {action}.")));
+            lines.extend(problem.details.iter().map(|line| (Weight::Detail, format!("  {line}"))));
+        }
+    }
+    lines
+}
+
 impl Message {
     pub(super) fn is_test(&self) -> bool {
-        self.change.new.is_empty() && self.change.resolved.is_empty()
+        self.kind == Kind::Test
     }
 
-    /// Chooses among the priorities for good news, a new warning and a new error.
+    /// Chooses among the priorities for good news, a warning and an error.
     pub(super) fn priority(&self, [good, warning, error]: [u8; 3]) -> u8 {
-        worst(&self.change.new).map_or(good, |is_error| if is_error { error } else { warning })
+        let urgent = self.incidents.iter().filter(|incident| self.is_about(incident)).flat_map(open);
+        worst(urgent).map_or(good, |is_error| if is_error { error } else { warning })
+    }
+
+    /// Returns whether the message describes an incident in full, as opposed to listing it.
+    fn is_about(&self, incident: &AlertIncident) -> bool {
+        state(incident) != State::Open || matches!(self.kind, Kind::Reminder | Kind::Summary)
+    }
+
+    /// Returns the incidents, with open ones that have news first, and errors before warnings.
+    fn ordered(&self) -> Vec<&AlertIncident> {
+        let mut all = Vec::from_iter(&self.incidents);
+        all.sort_by_key(|incident| {
+            (state(incident).max(State::Updated), worst(&incident.problems) != Some(true))
+        });
+        all
+    }
+
+    /// Says what guests notice now.
+    fn impact(&self) -> &'static str {
+        let present =
+            BTreeSet::from_iter(self.incidents.iter().flat_map(open).map(|problem| problem.code.as_str()));
+        let found = IMPACTS.iter().find(|(causes, _)| causes.iter().any(|code| present.contains(*code)));
+        found.map_or("No effect on guests is known", |(_, impact)| *impact)
     }
 
     /// Returns one line of ASCII, which is safe in the header of a mail or of an HTTP request.
     pub(super) fn title(&self) -> String {
-        let news = match (self.change.new.first(), self.change.resolved.first()) {
-            (Some(problem), _) => problem.text.clone(),
-            (None, Some(problem)) => format!("Resolved: {}", problem.text),
-            (None, None) => "Test of the alerts".into(),
+        let first = self.ordered().first().copied();
+        let text = first.and_then(headline).map_or("", |problem| problem.text.as_str());
+        let news = match self.kind {
+            Kind::Test => "Test of the alerts".into(),
+            Kind::Summary => format!("{}. Weekly summary", self.impact()),
+            Kind::Reminder => format!("{}. Still open: {text}", self.impact()),
+            Kind::Health if first.is_some_and(|incident| incident.closed_ms.is_some()) => {
+                format!("Resolved: {text}")
+            }
+            Kind::Health => format!("{}. {text}", self.impact()),
         };
         let title = format!("[blockd {}] {news}", self.cluster);
         shorten(&title.replace(|c: char| !c.is_ascii_graphic(), " "), TITLE_MAX)
     }
 
-    fn text(&self) -> String {
-        let Change { new, resolved, open } = &self.change;
-        let state = match worst(open) {
-            _ if self.is_test() => "sends this message as a test",
-            None => "is healthy",
-            Some(false) => "needs attention",
-            Some(true) => "has a serious problem",
-        };
-        let mut text = format!("Cluster {} {state}.", self.cluster);
-        for problem in new {
-            if problem.is_consequence && !problem.is_error {
-                text += &format!("\nConsequence: {}.", problem.text);
-            } else {
-                text += &format!("\n{}: {}. Action: {}.", problem.code, problem.text, problem.action);
-                text.extend(problem.details.iter().map(|line| format!("\n  {line}")));
+    fn first_line(&self) -> String {
+        let open = self.incidents.iter().filter(|incident| incident.closed_ms.is_none()).count();
+        let total = if open == 0 { "no open incident".into() } else { count(open, "open incident") };
+        let Message { cluster, figures, .. } = self;
+        match self.kind {
+            Kind::Test => format!("Cluster {cluster} sends this message as a test."),
+            Kind::Health => format!("{}. Cluster {cluster} has {total}.", self.impact()),
+            Kind::Reminder => format!("{}. Cluster {cluster} still has {total}.", self.impact()),
+            Kind::Summary => {
+                format!("{}. Weekly summary: cluster {cluster} has {total}. {figures}", self.impact())
             }
         }
-        text.extend(resolved.iter().map(|old| format!("\nResolved: {}.", old.text)));
-        text.extend(
-            open.iter().filter(|old| !new.contains(old)).map(|old| format!("\nStill open: {}.", old.text)),
-        );
-        text
     }
 
-    /// Returns the message as plain text.
+    fn lines(&self) -> Vec<(Weight, String)> {
+        let mut lines = Vec::new();
+        for incident in self.ordered() {
+            if self.is_about(incident) {
+                lines.extend(describe(incident));
+            } else if let Some(problem) = headline(incident) {
+                lines.push((Weight::Context, format!("Still open: {}.", problem.text)));
+            }
+        }
+        if self.omitted > 0 {
+            let more = count(self.omitted, "more incident");
+            lines.push((Weight::Cause, format!("{more} began and ended while this target was unreachable.")));
+        }
+        lines
+    }
+
+    /// Returns plain text of at most `max` bytes, which must be 500 or more. The first line and the link always remain.
+    pub(super) fn text(&self, max: usize) -> String {
+        let mut text = self.first_line();
+        let link = self.dashboard.as_ref().map(|url| format!("\nDashboard: {url}/")).unwrap_or_default();
+        let mut room = max.saturating_sub(text.len() + SHORTENED.len() + link.len());
+        let mut lines = Vec::from_iter(self.lines().into_iter().enumerate());
+        lines.sort_by_key(|(_, (weight, _))| *weight);
+        let mut kept = Vec::new();
+        let mut is_shortened = false;
+        for (place, (_, line)) in lines {
+            if line.len() >= room {
+                // A command that is cut off could do something else, so only the root cause is ever cut.
+                if kept.is_empty() && room > 4 {
+                    kept.push((place, shorten(&line, room - 1)));
+                }
+                is_shortened = true;
+                break;
+            }
+            room -= line.len() + 1;
+            kept.push((place, line));
+        }
+        kept.sort();
+        text.extend(kept.into_iter().map(|(_, line)| format!("\n{line}")));
+        text += &text_if(is_shortened, SHORTENED);
+        shorten(&text, max.saturating_sub(link.len()).max(TITLE_MAX)) + &link
+    }
+
+    /// Returns the text of a mail.
     pub(super) fn body(&self) -> String {
-        let paragraphs = self.text().replace('\n', "\n\n").replace("\n\n  ", "\n  ");
+        let paragraphs = self.text(BODY_MAX).replace('\n', "\n\n").replace("\n\n  ", "\n  ");
         format!("{paragraphs}\n\nSent by {} at {}.\n", self.sender, format_date(self.time_ms))
     }
 
     /// Returns the message for a webhook.
     pub(super) fn json(&self) -> Value {
-        let one = |problem: &Problem| {
-            let Problem { code, text, action, is_error, .. } = problem;
-            json!({"code": code, "severity": severity(Some(*is_error)), "text": text, "action": action})
+        let list = |select: fn(&AlertIncident) -> Vec<&Problem>| {
+            let mut all = Vec::new();
+            for incident in self.ordered() {
+                for Problem { code, text, action, is_error, .. } in select(incident) {
+                    let severity = severity(Some(*is_error));
+                    all.push(json!({
+                        "code": code, "severity": severity, "text": text, "action": action, "incident": incident.id,
+                    }));
+                }
+            }
+            all
         };
-        let list = |problems: &[Problem]| Vec::from_iter(problems.iter().map(one));
-        let Change { new, resolved, open } = &self.change;
-        let kind = if self.is_test() { "test" } else { "health" };
+        let incidents = Vec::from_iter(self.ordered().into_iter().filter_map(|incident| {
+            let Problem { code, key, text, .. } = incident.problems.first()?;
+            Some(json!({
+                "id": incident.id, "state": state(incident), "code": code, "key": key, "text": text,
+                "severity": severity(worst(&incident.problems)), "opened_ms": incident.opened_ms,
+            }))
+        }));
+        let text = self.text(CHAT_MAX);
+        let health = severity(worst(self.incidents.iter().flat_map(open)));
         json!({
-            "kind": kind, "text": self.text(), "cluster": self.cluster, "sender": self.sender,
-            "time_ms": self.time_ms, "health": severity(worst(open)),
-            "problems": list(open), "new": list(new), "resolved": list(resolved),
+            "kind": self.kind, "text": text, "content": text, "impact": self.impact(), "dashboard": self.dashboard,
+            "cluster": self.cluster, "sender": self.sender, "time_ms": self.time_ms, "health": health,
+            "incidents": incidents, "problems": list(open), "new": list(new), "resolved": list(resolved),
         })
     }
 }
@@ -108,11 +330,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_problem_cannot_add_a_header() {
-        let problem = Problem { text: "x\r\nBcc: ä".repeat(50), ..Problem::default() };
-        let change = Change { new: vec![problem], ..Change::default() };
-        let title = Message { cluster: "lab".into(), change, ..Message::default() }.title();
-        assert!(title.starts_with("[blockd lab] x  Bcc:  x") && title.len() == TITLE_MAX, "{title}");
+    fn the_text_of_a_problem_cannot_add_a_header_or_displace_the_link() {
+        let problem = Problem { text: "x\r\nBcc: ä".repeat(500), ..Problem::default() };
+        let incidents = vec![AlertIncident { problems: vec![problem], ..AlertIncident::default() }];
+        let dashboard = Some("https://lab".into());
+        let message = Message { kind: Kind::Health, incidents, dashboard, ..Message::default() };
+        let title = message.title();
+        assert!(title.contains("x  Bcc:  x") && title.len() == TITLE_MAX, "{title}");
+        let text = message.text(500);
+        assert!(text.len() <= 500 && text.contains("Bcc") && text.ends_with("https://lab/"), "{text}");
         assert_eq!(shorten("ääää", 6), "ä...");
     }
 }

@@ -1,13 +1,19 @@
-//! Alerts about changes of the cluster's health. `docs/decisions/0083-alerts.md` explains the design.
+//! Alerts about the cluster's health. `docs/decisions/0112-incidents.md` explains the design.
 //!
-//! The [`Tracker`] decides which changes are due, a [`Message`] puts them into words, and [`send()`] delivers it.
-//! metad drives all three, and stores the problems that each target knows of.
+//! The [`Tracker`] measures how long each problem lasts beyond any [`PlannedWork`]. [`incidents`] groups the lasting
+//! ones, and decides when a target needs a [`Message`], which [`send()`] delivers. metad drives these parts, and stores
+//! the incidents.
 
+pub mod incidents;
 mod mail;
 mod message;
+mod planned;
 mod send;
+#[cfg(test)]
+mod tests;
 mod tracker;
 
-pub use message::Message;
+pub use message::{Kind, Message};
+pub use planned::PlannedWork;
 pub use send::{check, origin, send};
-pub use tracker::{Change, Tracker, is_outage, outage, problems};
+pub use tracker::{Tracker, outage, problems};

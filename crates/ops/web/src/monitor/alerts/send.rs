@@ -5,18 +5,22 @@ use super::message::{Message, shorten};
 use api::v1::AlertKind;
 use outbound::Trust;
 use schema::rows::AlertTarget;
-use serde_json::json;
+use serde_json::{Value, json};
+use std::net::IpAddr;
 use std::time::Duration;
-use ureq::http::Uri;
+use ureq::Proxy;
+use ureq::http::{StatusCode, Uri};
 
-/// A test of the webhook must get its result within one attempt of the client.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for one request. A server that accepts a message too late gets it again with every retry.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time for a whole delivery.
 const TIMEOUT: Duration = Duration::from_secs(45);
 const URL_MAX: usize = 2000;
 const ERROR_MAX: usize = 300;
 /// ntfy turns a message of more than 4,096 bytes into an attachment, or refuses it.
 const NTFY_MAX: usize = 4000;
+/// The length of the text for a webhook that has refused the full message.
+const BRIEF_MAX: usize = 500;
 /// The scheme of a mail server without TLS.
 pub(super) const INSECURE: &str = "smtp+insecure";
 
@@ -54,7 +58,7 @@ pub fn origin(target: &AlertTarget) -> String {
 /// Returns the reason if a setting is missing, malformed or unsafe, or would have no effect.
 pub fn check(target: &AlertTarget) -> Result<(), String> {
     let uri = parse(target)?;
-    let AlertTarget { url, from, to, user, secret, ca_pem, .. } = target;
+    let AlertTarget { url, from, to, user, secret, ca_pem, proxy, .. } = target;
     let is_plain = matches!(uri.scheme_str(), Some("http" | INSECURE));
     let has_path = uri.path().len() > 1;
     let problem = match target.kind() {
@@ -62,6 +66,10 @@ pub fn check(target: &AlertTarget) -> Result<(), String> {
         _ if !ca_pem.is_empty() && Trust::none().with_pem(ca_pem).is_err() => {
             "the certificate is not in PEM encoding"
         }
+        AlertKind::Email if !proxy.is_empty() => {
+            "e-mail cannot use an HTTP proxy; give the URL of a mail relay"
+        }
+        _ if !proxy.is_empty() && parse_proxy(proxy).is_none() => "a proxy has the form http://HOST:PORT",
         AlertKind::Email if has_path || url.contains(['@', '?', '#']) => {
             "the URL of a mail server has only a host and a port; give the user and the password separately"
         }
@@ -109,7 +117,7 @@ pub async fn send(target: AlertTarget, message: Message) -> Result<(), String> {
 
 /// Makes an error safe for logs and terminals. It may quote the request, or the server's response.
 fn redact(target: &AlertTarget, mut error: String) -> String {
-    for secret in [target.url.trim_end_matches('/'), target.secret.as_str()] {
+    for secret in [target.url.trim_end_matches('/'), target.proxy.as_str(), target.secret.as_str()] {
         if !secret.is_empty() {
             error = error.replace(secret, "[redacted]");
         }
@@ -121,8 +129,27 @@ pub(super) fn trust(target: &AlertTarget) -> Result<Trust, String> {
     if target.ca_pem.is_empty() { Ok(Trust::system()) } else { Trust::system().with_pem(&target.ca_pem) }
 }
 
+fn parse_proxy(url: &str) -> Option<Proxy> {
+    if url.starts_with("http://") || url.starts_with("https://") { Proxy::new(url).ok() } else { None }
+}
+
+/// Returns the target's proxy, or else that of the environment.
+fn choose_proxy(target: &AlertTarget, uri: &Uri) -> Option<Proxy> {
+    if !target.proxy.is_empty() {
+        return parse_proxy(&target.proxy);
+    }
+    let host = uri.host()?.trim_matches(['[', ']']);
+    let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+    // ureq would apply `https_proxy` to plain HTTP too, and the reverse.
+    let is_set =
+        |name: &str| std::env::var_os(name).or_else(|| std::env::var_os(name.to_uppercase())).is_some();
+    let applies = is_set("all_proxy") || is_set(&format!("{}_proxy", uri.scheme_str()?));
+    if applies && !is_local { Proxy::try_from_env() } else { None }
+}
+
 fn agent(target: &AlertTarget) -> Result<ureq::Agent, String> {
     let config = ureq::Agent::config_builder()
+        .proxy(choose_proxy(target, &parse(target)?))
         .timeout_global(Some(HTTP_TIMEOUT))
         .http_status_as_error(false)
         .max_redirects(0)
@@ -130,34 +157,54 @@ fn agent(target: &AlertTarget) -> Result<ureq::Agent, String> {
     Ok(outbound::agent(config.build(), trust(target)?))
 }
 
-fn post(target: &AlertTarget, message: &Message) -> Result<(), String> {
-    let url = match target.kind() {
-        AlertKind::Gotify => format!("{}/message", target.url.trim_end_matches('/')),
-        _ => target.url.clone(),
-    };
-    let mut request = agent(target)?.post(url);
-    if !target.secret.is_empty() {
-        request = match target.kind() {
-            AlertKind::Gotify => request.header("x-gotify-key", target.secret.as_str()),
-            _ => request.header("authorization", format!("Bearer {}", target.secret)),
-        };
+/// Sends one request with the target's token. Without a body, it is a GET request.
+fn request(
+    target: &AlertTarget,
+    headers: &[(&str, &str)],
+    body: Option<String>,
+) -> Result<StatusCode, String> {
+    let mut head = ureq::http::Request::builder().uri(target.url.as_str());
+    if target.kind() == AlertKind::Gotify {
+        let url = format!("{}/message", target.url.trim_end_matches('/'));
+        head = head.uri(url).header("x-gotify-key", target.secret.as_str());
+    } else if !target.secret.is_empty() {
+        head = head.header("authorization", format!("Bearer {}", target.secret));
     }
-    let response = match target.kind() {
-        AlertKind::Ntfy => request
-            .header("x-title", message.title())
-            .header("x-priority", message.priority([3, 4, 5]).to_string())
-            .send(shorten(&message.body(), NTFY_MAX)),
+    for (name, value) in headers {
+        head = head.header(*name, *value);
+    }
+    let agent = agent(target)?;
+    let response = match body {
+        Some(body) => agent.run(head.method("POST").body(body).map_err(|error| error.to_string())?),
+        None => agent.run(head.body(()).map_err(|error| error.to_string())?),
+    };
+    Ok(response.map_err(|error| error.to_string())?.status())
+}
+
+fn post(target: &AlertTarget, message: &Message) -> Result<(), String> {
+    let post_json =
+        |body: Value| request(target, &[("content-type", "application/json")], Some(body.to_string()));
+    let status = match target.kind() {
+        AlertKind::Heartbeat => request(target, &[], None)?,
+        AlertKind::Ntfy => {
+            let title = message.title();
+            let priority = message.priority([3, 4, 5]).to_string();
+            let headers = [("x-title", title.as_str()), ("x-priority", priority.as_str())];
+            request(target, &headers, Some(message.text(NTFY_MAX)))?
+        }
         AlertKind::Gotify => {
             let priority = message.priority([4, 6, 9]);
-            let body = json!({"title": message.title(), "message": message.body(), "priority": priority});
-            request.content_type("application/json").send(body.to_string())
+            post_json(json!({"title": message.title(), "message": message.body(), "priority": priority}))?
         }
-        _ => request.content_type("application/json").send(message.json().to_string()),
+        _ => match post_json(message.json())? {
+            // The server has a lower limit, or refuses unknown fields. Repeating the message would block all later ones.
+            status if matches!(status.as_u16(), 400 | 413 | 422) => {
+                post_json(json!({"text": message.text(BRIEF_MAX)}))?
+            }
+            status => status,
+        },
     };
-    match response.map_err(|error| error.to_string())?.status() {
-        status if status.is_success() => Ok(()),
-        status => Err(format!("the server responded with status {status}")),
-    }
+    if status.is_success() { Ok(()) } else { Err(format!("the server responded with status {status}")) }
 }
 
 #[cfg(test)]
@@ -205,6 +252,11 @@ mod tests {
             (AlertTarget { from: "a@b\r\nBcc: c@d".into(), ..email("smtp://mail") }, "address"),
             (AlertTarget { ca_pem: "x".into(), ..email("smtp://mail") }, "PEM"),
             (AlertTarget { kind: AlertKind::Ntfy.into(), ..email("https://ntfy/a") }, "only e-mail"),
+            (AlertTarget { proxy: "http://proxy".into(), ..email("smtp://mail") }, "relay"),
+            (
+                AlertTarget { proxy: "socks5://a:s3cr3t@b".into(), ..target(AlertKind::Webhook, "http://c") },
+                "proxy",
+            ),
             (target(AlertKind::Ntfy, "https://ntfy"), "topic"),
             (target(AlertKind::Gotify, "https://gotify/message?token=s3cr3t"), "separately"),
         ] {
@@ -214,30 +266,67 @@ mod tests {
         assert_eq!(redact(&email("smtp://mail"), "bad\ns3cr3t".into()), "bad [redacted]");
     }
 
-    /// Returns the request with which a test message reaches `path`.
-    fn request(kind: AlertKind, path: &str) -> String {
+    /// Sends a test message to the target that `at` makes from the URL of a server. That server responds with these
+    /// statuses, and also acts as a proxy. Returns its requests.
+    fn exchange(statuses: &'static [u16], at: impl Fn(&str) -> AlertTarget) -> Vec<String> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}{path}", listener.local_addr().unwrap());
+        let url = format!("http://{}", listener.local_addr().unwrap());
         let server = std::thread::spawn(move || {
-            let mut reader = BufReader::new(listener.accept().unwrap().0);
-            let lines = (&mut reader).lines().map_while(Result::ok);
-            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
-            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
-            let body = std::io::read_to_string((&mut reader).take(length.parse().unwrap())).unwrap();
-            reader.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").unwrap();
-            format!("{}\n\n{body}", head.join("\n"))
+            let mut requests = Vec::new();
+            let mut tunnel: Option<BufReader<std::net::TcpStream>> = None;
+            for status in statuses {
+                let mut reader = tunnel.unwrap_or_else(|| BufReader::new(listener.accept().unwrap().0));
+                let lines = (&mut reader).lines().map_while(Result::ok);
+                let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+                let length =
+                    head.iter().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0");
+                let body = std::io::read_to_string((&mut reader).take(length.parse().unwrap())).unwrap();
+                let response = format!("HTTP/1.1 {status} Status\r\ncontent-length: 0\r\n\r\n");
+                reader.get_mut().write_all(response.as_bytes()).unwrap();
+                tunnel = head[0].starts_with("CONNECT").then_some(reader);
+                requests.push(format!("{}\n\n{body}", head.join("\n")));
+            }
+            requests
         });
-        post(&target(kind, &url), &Message { cluster: "lab".into(), ..Message::default() }).unwrap();
+        post(&at(&url), &Message { cluster: "lab".into(), ..Message::default() }).unwrap();
         server.join().unwrap()
+    }
+
+    /// Returns the request with which a test message reaches `path`.
+    fn received(kind: AlertKind, path: &str) -> String {
+        exchange(&[200], |url| target(kind, &format!("{url}{path}"))).remove(0)
+    }
+
+    #[test]
+    fn a_webhook_that_refuses_the_message_gets_only_a_brief_text() {
+        let requests = exchange(&[400, 200], |url| target(AlertKind::Webhook, url));
+        assert!(
+            requests[1].ends_with(r#"{"text":"Cluster lab sends this message as a test."}"#),
+            "{requests:?}"
+        );
+    }
+
+    #[test]
+    fn a_proxy_resolves_the_name_and_gets_only_its_own_password() {
+        let requests = exchange(&[200, 200], |url| AlertTarget {
+            proxy: url.replace("//", "//ann:gate@"),
+            ..target(AlertKind::Heartbeat, "http://monitor.invalid/ping")
+        });
+        assert!(requests[0].starts_with("CONNECT monitor.invalid:80 "), "{requests:?}");
+        assert!(
+            requests[0].contains("Basic YW5uOmdhdGU=") && !requests[0].contains("s3cr3t"),
+            "{requests:?}"
+        );
+        assert!(requests[1].starts_with("GET /ping "), "{requests:?}");
     }
 
     #[test]
     fn ntfy_and_gotify_get_their_own_formats() {
-        let ntfy = request(AlertKind::Ntfy, "/topic");
+        let ntfy = received(AlertKind::Ntfy, "/topic");
         for part in ["POST /topic ", "Bearer s3cr3t", "x-title: [blockd lab] Test", "\n\nCluster lab"] {
             assert!(ntfy.contains(part), "{ntfy}");
         }
-        let gotify = request(AlertKind::Gotify, "/push/");
+        let gotify = received(AlertKind::Gotify, "/push/");
         for part in ["POST /push/message ", "x-gotify-key: s3cr3t", r#""message":"Cluster lab"#] {
             assert!(gotify.contains(part), "{gotify}");
         }

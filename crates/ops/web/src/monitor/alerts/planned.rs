@@ -1,0 +1,75 @@
+//! Decides which problems an administrator expects during planned work, and for how long.
+
+use api::v1::ClusterSample;
+use errors::health_codes as codes;
+use schema::rows::Problem;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A longer maintenance was probably forgotten. The Prometheus rule `BlockdMaintenanceLong` has the same limit.
+const MAINTENANCE_MAX: Duration = Duration::from_hours(12);
+/// The time for the resync after the work, as in the rule `BlockdVolumesDegraded`.
+pub(super) const RESYNC_TIME: Duration = Duration::from_mins(30);
+/// A drive that is still being mounted looks like a failed one.
+const MOUNT_TIME: Duration = Duration::from_mins(5);
+/// The time for which a shutdown's job waits for the hosts.
+const SHUTDOWN_TIME: Duration = Duration::from_mins(20);
+
+/// The work that is in progress.
+#[derive(Clone, Debug, Default)]
+pub struct PlannedWork {
+    /// The names of the nodes that may stop.
+    pub nodes: BTreeSet<String>,
+    /// Whether a job has told all hosts to shut down, and waits for their return.
+    pub is_shutdown: bool,
+}
+
+/// For how long a problem needs no message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Expected {
+    No,
+    For(Duration),
+    DuringWork,
+    /// Until [`RESYNC_TIME`] after the work.
+    UntilResynced,
+}
+
+impl PlannedWork {
+    /// Adds the nodes that are in maintenance.
+    #[must_use]
+    pub fn with_maintenance(mut self, sample: &ClusterSample) -> PlannedWork {
+        let is_recent = |since: u64| Duration::from_millis(sample.time_ms.abs_diff(since)) < MAINTENANCE_MAX;
+        for node in sample.nodes.iter().filter_map(|one| one.node.as_ref()) {
+            if node.maintenance_since_ms.is_some_and(is_recent) {
+                self.nodes.insert(node.name.clone());
+            }
+        }
+        self
+    }
+
+    /// A problem that is not listed here means that the work has gone wrong, or has nothing to do with it.
+    pub(super) fn expects(&self, problem: &Problem) -> Expected {
+        let may_stop = self.nodes.contains(&problem.node);
+        let is_working = !self.nodes.is_empty();
+        match problem.code.as_str() {
+            codes::METAD_NO_QUORUM if self.is_shutdown => Expected::For(SHUTDOWN_TIME),
+            codes::VOLUME_UNAVAILABLE | codes::VOLUME_BELOW_MIN if self.is_shutdown => Expected::DuringWork,
+            _ if problem.is_error => Expected::No,
+            codes::NODE_MAINTENANCE
+            | codes::NODE_DOWN
+            | codes::NODE_FLAPPING
+            | codes::METAD_DOWN
+            | codes::METAD_BEHIND
+                if may_stop =>
+            {
+                Expected::DuringWork
+            }
+            codes::DRIVE_DOWN | codes::DRIVE_NOT_SERVING if may_stop => Expected::For(MOUNT_TIME),
+            codes::NODE_UNREPORTED if is_working => Expected::For(MOUNT_TIME),
+            codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY | codes::REPLICA_UNCOMPARED if is_working => {
+                Expected::UntilResynced
+            }
+            _ => Expected::No,
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Sequences of problems, and the messages that they cause.
+
+use super::{Message, PlannedWork, Tracker, incidents};
+use api::v1::{ClusterSample, Node, NodeSample};
+use schema::rows::{IncidentLog, Problem};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+const HOST_DOWN: &str = "NODE_DOWN/n2 >METAD_DOWN/n2 >VOLUME_DEGRADED";
+const REBOOTING: &str = "NODE_MAINTENANCE/n2 >METAD_DOWN/n2 >VOLUME_DEGRADED";
+
+/// Parses a key. One that ends in `!` is an error, and one that starts with `>` is a consequence.
+fn problem(word: &str) -> Problem {
+    let key = word.trim_matches(['>', '!']);
+    let (code, node) = key.split_once('/').unwrap_or((key, ""));
+    Problem {
+        code: code.into(),
+        key: key.into(),
+        node: node.into(),
+        is_consequence: word.starts_with('>'),
+        is_error: word.ends_with('!'),
+        is_present: true,
+        text: format!("{node} has a problem"),
+        action: "repair it ".repeat(15),
+        ..Problem::default()
+    }
+}
+
+/// A leader and one target.
+struct Scene {
+    start: Instant,
+    now_ms: u64,
+    tracker: Tracker,
+    work: PlannedWork,
+    log: IncidentLog,
+    /// The copy that survives the leader.
+    stored: IncidentLog,
+    is_reachable: bool,
+    received: Vec<Value>,
+}
+
+impl Scene {
+    fn new() -> Scene {
+        let start = Instant::now();
+        Scene {
+            start,
+            now_ms: 0,
+            tracker: Tracker::new(start),
+            work: PlannedWork::default(),
+            log: IncidentLog::default(),
+            stored: IncidentLog::default(),
+            is_reachable: true,
+            received: Vec::new(),
+        }
+    }
+
+    fn with_maintenance() -> Scene {
+        Scene { work: PlannedWork { nodes: ["n2".into()].into(), ..PlannedWork::default() }, ..Scene::new() }
+    }
+
+    fn change_leader(&mut self) {
+        self.tracker = Tracker::new(self.start);
+        self.log = self.stored.clone();
+    }
+
+    fn message(&self) -> Option<Message> {
+        Some(Message {
+            kind: incidents::due_or_summary(&self.log, self.now_ms)?,
+            dashboard: Some("https://lab/blockd".into()),
+            incidents: incidents::reportable(&self.log).cloned().collect(),
+            omitted: self.log.omitted,
+            ..Message::default()
+        })
+    }
+
+    /// Polls once a second. Returns the news of each message, or its kind if it has none.
+    fn run(&mut self, secs: u32, keys: &str) -> String {
+        let before = self.received.len();
+        for _ in 0..secs {
+            self.now_ms += 1000;
+            let now = self.start + Duration::from_millis(self.now_ms);
+            self.tracker.observe(keys.split_whitespace().map(problem).collect(), &self.work, true, now);
+            if keys == REBOOTING {
+                self.tracker.note_down("n2");
+            }
+            incidents::update(&mut self.log, &self.tracker, self.now_ms);
+            if self.is_reachable
+                && let Some(message) = self.message()
+            {
+                incidents::confirm(&mut self.log, &message, self.now_ms);
+                self.received.push(message.json());
+            }
+            if self.log.changes != self.stored.changes {
+                self.stored = self.log.clone();
+            }
+        }
+        let messages = self.received[before..].iter().map(|message| {
+            let all = message["incidents"].as_array().unwrap().iter().filter(|one| one["state"] != "open");
+            let news = Vec::from_iter(all.map(|one| format!("{} {}", one["state"], one["key"])));
+            if news.is_empty() { message["kind"].to_string() } else { news.join(", ") }
+        });
+        Vec::from_iter(messages).join("; ").replace('"', "")
+    }
+
+    fn has_one_incident(&self) -> bool {
+        let mut all = self.received.iter().flat_map(|message| message["incidents"].as_array().unwrap());
+        all.all(|one| one["id"] == self.received[0]["incidents"][0]["id"])
+    }
+}
+
+#[test]
+fn a_dead_host_and_its_resync_take_two_messages_across_leaders() {
+    let mut scene = Scene::new();
+    assert_eq!(scene.run(10, "NODE_DOWN/n2 brief"), "");
+    assert_eq!(scene.run(5, "NODE_DOWN/n2"), "opened NODE_DOWN/n2");
+    assert_eq!(scene.run(100, HOST_DOWN), "");
+    let changes = scene.stored.changes;
+    scene.change_leader();
+    assert_eq!(scene.run(50, ""), "");
+    assert_eq!(scene.run(100, HOST_DOWN), "");
+    assert_eq!(scene.stored.changes, changes, "a steady problem needs no Raft command");
+    assert_eq!(scene.run(5, "METAD_DOWN/n2 VOLUME_DEGRADED"), "");
+    assert_eq!(scene.run(300, "VOLUME_DEGRADED REPLICA_UNCOMPARED"), "");
+    assert_eq!(scene.run(100, ""), "resolved NODE_DOWN/n2");
+    assert!(scene.has_one_incident() && scene.stored.incidents.is_empty());
+}
+
+#[test]
+fn a_problem_that_comes_and_goes_is_one_incident() {
+    let mut scene = Scene::new();
+    let news = String::from_iter((0..20).map(|_| scene.run(5, "a") + &scene.run(30, "")));
+    assert_eq!(news, "opened a");
+}
+
+#[test]
+fn an_incident_is_repeated_only_if_it_gets_worse_or_has_another_cause() {
+    for steps in [
+        [("a", "opened a"), ("a!", "updated a"), ("a", ""), ("a!", "")],
+        [("a", "opened a"), ("a >b", ""), ("a >c/1!", "updated a"), ("a >c/1! >c/2!", "")],
+        [("a", "opened a"), ("b >a", "updated b"), ("a", ""), ("b >a", "")],
+        [("a/1 >b", "opened a/1"), ("c/1 >b", "updated c/1"), ("b", "updated b"), ("b", "")],
+    ] {
+        let mut scene = Scene::new();
+        for (keys, news) in steps {
+            assert_eq!(scene.run(20, keys), news, "{keys} in {steps:?}");
+        }
+        assert!(scene.has_one_incident());
+    }
+}
+
+#[test]
+fn each_of_two_dead_hosts_has_its_own_incident() {
+    let mut scene = Scene::new();
+    assert_eq!(scene.run(20, HOST_DOWN), "opened NODE_DOWN/n2");
+    assert_eq!(scene.run(20, &format!("{HOST_DOWN} NODE_DOWN/n3")), "opened NODE_DOWN/n3");
+    assert_eq!(scene.run(100, "NODE_DOWN/n3 >VOLUME_DEGRADED"), "resolved NODE_DOWN/n2");
+    assert_eq!(scene.run(100, "VOLUME_DEGRADED"), "");
+    assert_eq!(scene.run(20, "NODE_DOWN/n3 >VOLUME_DEGRADED"), "updated NODE_DOWN/n3");
+}
+
+#[test]
+fn an_unreachable_target_learns_later_what_it_has_missed() {
+    let mut scene = Scene { is_reachable: false, ..Scene::new() };
+    scene.run(20, "a b");
+    scene.run(100, "b");
+    scene.change_leader();
+    scene.is_reachable = true;
+    assert_eq!(scene.run(100, "b"), "opened b, missed a");
+
+    scene.is_reachable = false;
+    for _ in 0..40 {
+        scene.run(20, "a");
+        scene.run(70, "");
+    }
+    assert!(scene.message().unwrap().body().contains("8 more incidents"));
+    scene.is_reachable = true;
+    assert!(scene.run(1, "").ends_with("missed a, resolved b"));
+    assert!(scene.stored.incidents.is_empty() && scene.stored.omitted == 0);
+}
+
+#[test]
+fn news_that_arrives_during_a_delivery_gets_the_next_message() {
+    let mut scene = Scene { is_reachable: false, ..Scene::new() };
+    scene.run(20, "a");
+    let slow = scene.message().unwrap();
+    scene.run(20, "a!");
+    incidents::confirm(&mut scene.log, &slow, scene.now_ms);
+    scene.is_reachable = true;
+    assert_eq!(scene.run(20, "a!"), "updated a");
+}
+
+#[test]
+fn an_outage_that_no_voter_could_deliver_is_reported_once() {
+    let mut voter = Scene { is_reachable: false, ..Scene::new() };
+    voter.run(20, "METAD_NO_QUORUM!");
+    let mut leader = Scene::new();
+    let mut own = voter.log.clone();
+    incidents::hand_over(&mut voter.log, &mut leader.log, 2, false);
+    assert_eq!(voter.log, own, "a voter keeps an outage of which the leader knows nothing");
+    incidents::hand_over(&mut own, &mut leader.log, 1, true);
+    incidents::hand_over(&mut voter.log, &mut leader.log, 2, false);
+    assert!(own.incidents.is_empty() && voter.log.incidents.is_empty());
+    assert_eq!(leader.run(100, ""), "missed METAD_NO_QUORUM");
+}
+
+#[test]
+fn open_incidents_are_repeated_daily_and_each_week_has_a_summary() {
+    for (keys, daily) in [("a", "reminder"), ("", "")] {
+        let mut scene = Scene::new();
+        scene.run(20, keys);
+        for day in 1..=14 {
+            for news in ["", if day % 7 == 0 { "summary" } else { daily }] {
+                scene.now_ms += 12 * 3_600_000;
+                scene.change_leader();
+                assert_eq!(scene.run(20, keys), news, "day {day}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_planned_reboot_is_silent_and_does_not_end_the_problems_of_its_node() {
+    let mut scene = Scene::with_maintenance();
+    assert_eq!(scene.run(100, "NODE_MAINTENANCE/n2 DRIVE_FAILING/n2"), "opened DRIVE_FAILING/n2");
+    assert_eq!(scene.run(3000, REBOOTING), "");
+    assert_eq!(scene.run(50, "DRIVE_DOWN/n2 >VOLUME_DEGRADED METAD_BEHIND/n2 NODE_MAINTENANCE/n2"), "");
+    scene.work = PlannedWork::default();
+    assert_eq!(scene.run(1700, "VOLUME_DEGRADED DRIVE_FAILING/n2"), "");
+    assert_eq!(scene.run(100, "DRIVE_FAILING/n2"), "");
+}
+
+#[test]
+fn planned_work_that_goes_wrong_is_announced() {
+    for (has_ended, secs, keys, root) in [
+        (false, 30, "NODE_MAINTENANCE/n2 >VOLUME_STALLED/db!", "NODE_MAINTENANCE/n2"),
+        (false, 20, "NODE_MAINTENANCE/n2 NODE_DOWN/n3", "NODE_DOWN/n3"),
+        (false, 400, "NODE_MAINTENANCE/n2 DRIVE_DOWN/n2", "DRIVE_DOWN/n2"),
+        (true, 20, HOST_DOWN, "NODE_DOWN/n2"),
+        (true, 1900, "VOLUME_DEGRADED", "VOLUME_DEGRADED"),
+    ] {
+        let mut scene = Scene::with_maintenance();
+        assert_eq!(scene.run(100, REBOOTING), "");
+        if has_ended {
+            scene.work = PlannedWork::default();
+        }
+        assert_eq!(scene.run(secs, keys), format!("opened {root}"));
+    }
+}
+
+#[test]
+fn a_forgotten_maintenance_is_announced() {
+    let mut scene = Scene::new();
+    for (hours, news) in [(11, ""), (13, "opened NODE_MAINTENANCE/n2")] {
+        let node = Node { name: "n2".into(), maintenance_since_ms: Some(0), ..Node::default() };
+        let nodes = vec![NodeSample { node: Some(node), ..NodeSample::default() }];
+        let sample = ClusterSample { time_ms: hours * 3_600_000, nodes, ..ClusterSample::default() };
+        scene.work = PlannedWork::default().with_maintenance(&sample);
+        assert_eq!(scene.run(20, REBOOTING), news);
+    }
+}
+
+#[test]
+fn a_shutdown_is_silent_until_the_hosts_are_overdue() {
+    let mut scene = Scene::with_maintenance();
+    scene.work.is_shutdown = true;
+    assert_eq!(scene.run(100, "NODE_MAINTENANCE/n2 >VOLUME_UNAVAILABLE!"), "");
+    assert_eq!(scene.run(1100, "METAD_NO_QUORUM!"), "");
+    assert_eq!(scene.run(200, "METAD_NO_QUORUM!"), "opened METAD_NO_QUORUM");
+}
+
+#[test]
+fn an_outage_under_many_guests_is_one_message_that_fits_a_chat() {
+    let each = |code: &str| String::from_iter((0..48).map(|n| format!(" {code}/pvc-{n:036}!")));
+    let outage = format!("LINK_DOWN/n1!{}", each(">VOLUME_STALLED"));
+    let mut scene = Scene::new();
+    assert_eq!(scene.run(7, &each("VOLUME_STALLED")), "");
+    assert_eq!(scene.run(30, &outage), "opened LINK_DOWN/n1");
+    scene.run(20, &(outage + &each("VOLUME_DAMAGED")));
+    let expected = [
+        ("Guests are waiting", "LINK_DOWN: ", "47 more"),
+        ("Guests get read errors", "VOLUME_DAMAGED: ", "shortened"),
+    ];
+    assert_eq!(scene.received.len(), expected.len());
+    for (message, (impact, cause, rest)) in scene.received.iter().zip(expected) {
+        let text = message["text"].as_str().unwrap();
+        assert!(text.starts_with(impact) && text.lines().nth(1).unwrap().starts_with(cause), "{text}");
+        assert!(text.len() <= 2000 && text.contains(rest) && text.ends_with("https://lab/blockd/"), "{text}");
+    }
+
+    let mut unexplained = Scene::new();
+    unexplained.run(30, &each("VOLUME_STALLED"));
+    assert!(unexplained.received.len() == 1 && unexplained.has_one_incident());
+}
