@@ -157,6 +157,11 @@ health_codes! {
     /// together, so replace them one at a time before they fail.
     DRIVE_WEARING_OUT "Drive is wearing out"
 
+    /// After a fire drill had crashed a node, an acknowledged write was missing or the replicas differed. Other volumes
+    /// may be at the same risk. Run `blockctl doctor`, and report the failure. The error ends when you delete the
+    /// drill's volume, or when `blockctl job list` no longer shows the drill.
+    FIRE_DRILL_FAILED "A fire drill has found wrong data"
+
     /// The named metad could not unwrap the keys of encrypted volumes, so they could not be attached if it became
     /// the leader. Copy the key file, and any token or certificate that it names, to that host. No restart is
     /// needed. `blockctl key status` shows the state of each metad.

@@ -12,7 +12,7 @@ use crate::core::placement::pools::rules::Placements;
 use crate::features::health::overcommit::{RawSizes, capacity_check};
 use crate::features::health::reports::{report_checks, stall_checks};
 use crate::features::hosts::pools::{media_check, misplaced_check};
-use crate::features::hosts::procedure::maintaining_job;
+use crate::features::hosts::procedure::{failed_drill_checks, maintaining_job};
 use crate::features::keys;
 use crate::registry::View;
 use crate::state::MetaState;
@@ -72,6 +72,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     checks.extend(crate::core::membership::liveness::speed::slow_drive_check(state));
     node_checks(core, state, &conditions, &placements, &mut checks);
     checks.extend(maintenance_checks(state));
+    checks.extend(failed_drill_checks(state));
     drive_checks(core, state, &conditions, &placements, &mut checks);
     growth_checks(core, state, &mut checks);
     report_checks(core, state, &mut checks);

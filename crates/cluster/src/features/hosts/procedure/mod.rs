@@ -23,11 +23,12 @@ pub use step::{Action, Facts, NodeFacts, OldDrive};
 
 use crate::state::MetaState;
 use crate::stored::{ProcedureJob, ProcedureProgress, ProcedureStart, ProcedureStep, ProcedureTarget};
+use errors::{ErrorCode, health_codes};
 use proto::JobId;
 use proto::text::list;
 use schema::Any;
 use schema::rows::{DrillRound, JobRow, NewEvent, ProcedureResult, ProcedureStage as Stage};
-use schema::v1::{EventKind, JobKind, JobState};
+use schema::v1::{EventKind, Health, HealthCheck, JobKind, JobState, ProblemSubject};
 
 /// A copy of a procedure's job, with its work and its checkpoint decoded.
 #[derive(Clone, Debug)]
@@ -53,6 +54,20 @@ pub(crate) fn maintaining_job(state: &MetaState, since_ms: u64) -> Option<JobId>
     let is_claimed = |target: &ProcedureTarget| target.maintenance_ms == Some(since_ms);
     let owner = running(state).find(|procedure| procedure.progress.targets.iter().any(is_claimed))?;
     Some(owner.job.id)
+}
+
+/// Returns an error for each fire drill that has found wrong data, until its evidence is deleted. The crashes of a drill
+/// raise no alert, so its failure must.
+pub(crate) fn failed_drill_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
+    state.jobs().values().filter_map(|row| {
+        row.failure.as_ref().filter(|failure| failure.error_code() == ErrorCode::FIRE_DRILL_FOUND_DAMAGE)?;
+        let progress: ProcedureProgress = row.checkpoint();
+        let name = &state.volumes().get(&progress.scratch?)?.name;
+        let text = format!("Fire drill {} has found wrong data in volume {name}", row.id);
+        let action = "keep the volume as evidence until the cause is known; see blockctl job list";
+        let check = HealthCheck::warning(health_codes::FIRE_DRILL_FAILED, text, action);
+        Some(HealthCheck { health: Health::Err.into(), ..check.about(ProblemSubject::of_volume(name)) })
+    })
 }
 
 /// Returns an event about the job. `predicate` completes the sentence, like `has started`.

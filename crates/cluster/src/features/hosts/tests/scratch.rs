@@ -4,7 +4,7 @@ use crate::features::hosts::procedure::{self, Procedure, Scratch};
 use crate::stored::{JobCancel, ProcedureStart, ProcedureTarget, ScratchCreate};
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{delete_request, rename_request};
-use errors::ErrorCode;
+use errors::{ErrorCode, Failure};
 use proto::control::{MetaRefusal, VolumeRef};
 use proto::{BranchId, NodeId};
 use schema::placement::DEFAULT_POOL;
@@ -86,4 +86,17 @@ fn a_creation_that_arrives_after_a_cancellation_leaves_nothing() {
     fleet.submit(JobCancel { job: create.job.id }).unwrap();
     assert_eq!(fleet.submit(create).unwrap_err().code(), ErrorCode::RECORD_CHANGED);
     assert!(fleet.state.volumes().is_empty());
+}
+
+#[test]
+fn wrong_data_is_an_error_until_the_evidence_is_deleted() {
+    let (mut fleet, name) = with_scratch();
+    assert_eq!(procedure::failed_drill_checks(&fleet.state).count(), 0);
+    let mut ended = drill(&fleet);
+    ended.job.failure = Some(Failure::new(ErrorCode::FIRE_DRILL_FOUND_DAMAGE, "wrong data").into());
+    ended.progress.set_stage(ProcedureStage::Ended);
+    fleet.submit(ended.to_command()).unwrap();
+    assert_eq!(procedure::failed_drill_checks(&fleet.state).count(), 1);
+    fleet.code(delete_request(&name, true, false)).unwrap();
+    assert_eq!(procedure::failed_drill_checks(&fleet.state).count(), 0);
 }

@@ -25,7 +25,7 @@ const IMPACTS: &[(&[&str], &str)] = &[
     ),
     (&[codes::VOLUME_BELOW_MIN], "Guests cannot write to some volumes"),
     (&[codes::DRIVE_FULL], "Guests' writes can fail for lack of space"),
-    (&[codes::REPLICA_DIFFERS], "Guests may read wrong data"),
+    (&[codes::REPLICA_DIFFERS, codes::FIRE_DRILL_FAILED], "Guests may read wrong data"),
     (&[codes::METAD_NO_QUORUM, codes::KEYS_UNAVAILABLE], "Guests may be unable to start"),
     (
         &[codes::DRIVE_SLOW, codes::VOLUME_SLOW, "LINK_LOSSY", "LINK_SLOW", "HOST_OVERLOADED"],
