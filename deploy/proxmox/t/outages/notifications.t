@@ -38,9 +38,12 @@ is(describe(run_minutes(6, 1 .. 3)), '', 'a healthy cluster is silent');
 
 subtest 'a problem and its end are reported once' => sub {
     ctl('node maintenance on n3');
-    is(describe(run_minutes(4, 1 .. 3)), '', 'not within the time of a reboot');
+    is(describe(run_minutes(7, 1 .. 3)), '', 'planned work is silent');
+    $time += 12 * 3600;
     is(describe(run_minutes(8, 1 .. 3)), 'pve1 warning Node n3 is in maintenance');
     is(describe(run_minutes(8, 2, 3)), '', 'the next sender does not repeat it');
+    $time += 24 * 3600;
+    is(describe(run_minutes(2, 2, 3)), 'pve2 warning Node n3 is in maintenance', 'a reminder');
     ctl('node maintenance off n3');
     is(describe(run_minutes(3, 2, 3)), 'pve2 info The cluster is healthy again');
 };

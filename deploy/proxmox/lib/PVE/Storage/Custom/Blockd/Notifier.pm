@@ -26,10 +26,15 @@ use constant {
     # Seconds after which a node's broadcast no longer counts.
     BROADCAST_MAX_AGE => 90,
     STATUS_TIMEOUT => 20,
+    # Seconds after which an open problem is reported again.
+    REMINDER_INTERVAL => 86_400,
 };
 
 # Seconds for which a change must last. The warnings of an ordinary reboot end sooner.
 my %SETTLE_TIME = (error => 60, warning => 300, resolved => 60);
+# The same for the warnings of planned work and of the resync after it, as in blockd's own alerts.
+my %PLANNED_TIME =
+    (NODE_MAINTENANCE => 12 * 3600, VOLUME_DEGRADED => 1800, VOLUME_SINGLE_COPY => 1800);
 
 sub new($class) {
     # "changed" has the time since which each problem has differed from its last report. "unsaved"
@@ -48,7 +53,7 @@ my sub current_problems() {
     for my $problem ($status->{problems}->@*) {
         my $place = keys %problems;
         $problems{ $problem->{key} } = {
-            $problem->%{qw(code severity)},
+            $problem->%{qw(code severity caused_by)},
             text => $problem->{summary},
             action => join('; ', grep { length } $problem->@{qw(remedy plan)}),
             place => $place,
@@ -110,13 +115,24 @@ my sub severity($problem) {
     return $problem ? $problem->{severity} : 'resolved';
 }
 
-# Returns the keys of the problems whose change is due to be reported.
+my sub settle_time($problem) {
+    my $severity = severity($problem);
+    return ($severity eq 'warning' && $PLANNED_TIME{ $problem->{code} }) || $SETTLE_TIME{$severity};
+}
+
+# Returns the keys of the problems whose change or reminder is due.
 my sub settled_changes($self, $time, $reported, $current) {
     my @keys = grep { severity($reported->{$_}) ne severity($current->{$_}) }
         uniq(sort(keys(%$reported), keys(%$current)));
+    # A warning that has a cause is listed in the notifications of that cause.
+    @keys = grep { severity($current->{$_}) ne 'warning' || !$current->{$_}->{caused_by} } @keys;
     my $since = $self->{changed} = { map { $_ => $self->{changed}->{$_} // $time } @keys };
     # With abs(), a clock that is set back does not delay a report.
-    return grep { abs($time - $since->{$_}) >= $SETTLE_TIME{ severity($current->{$_}) } } @keys;
+    my @changed = grep { abs($time - $since->{$_}) >= settle_time($current->{$_}) } @keys;
+    my @open = grep { $current->{$_} } sort keys %$reported;
+    my $is_overdue =
+        grep { abs($time - ($reported->{$_}->{sent} // 0)) >= REMINDER_INTERVAL } @open;
+    return uniq(@changed, $is_overdue ? @open : ());
 }
 
 my sub notify($reported, $current, @keys) {
@@ -158,7 +174,7 @@ sub poll($self, $time) {
     notify($reported, $current, @keys);
     delete($self->{changed}->@{@keys});
     delete($reported->@{@keys});
-    $reported->{$_} = $current->{$_} for grep { $current->{$_} } @keys;
+    $reported->{$_} = { $current->{$_}->%*, sent => $time } for grep { $current->{$_} } @keys;
     $self->{unsaved} = try_save($reported) ? undef : $reported;
     return;
 }
