@@ -18,10 +18,12 @@ use crate::shard_count::Policy;
 use crate::state_dir::{Identity, StateDir, boot_id, format_cluster};
 use anyhow::{Context, bail};
 use api::pki::{Credential, Subject};
-use api::v1::RegisterRequest;
+use api::v1::{RegisterRequest, RegistrationAttempt};
+use errors::ErrorCode;
 use node::NodeParams;
 use platform::logging::FilterHandle;
 use platform::reserve::Reserve;
+use platform::state_dir::CLONE_FILE;
 use platform::{Address, OptionalPort};
 use proto::{DriveId, ProcessNumber, ShardId};
 use shard::export::NodeWide;
@@ -46,6 +48,8 @@ use tokio::sync::mpsc;
 
 /// Interval between warnings while the node waits to join the cluster.
 const JOIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a clone tells metad that it is still running.
+const CLONE_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The space that is set aside for the small files in the state directory.
 const RESERVE_BYTES: u64 = 16 << 20;
@@ -337,6 +341,7 @@ fn registration(config: &Config, data_address: &Address) -> RegisterRequest {
         version: crate::VERSION.into(),
         level_min: proto::compat::SUPPORTED.min.0.into(),
         level_max: proto::compat::SUPPORTED.max.0.into(),
+        attempt: RegistrationAttempt::First.into(),
         ..RegisterRequest::default()
     }
 }
@@ -379,6 +384,7 @@ fn identify(
     let metad =
         MetadClient::new(config.metad.clone(), config.metad_file.clone(), api::pki::Tls::new(credential)?);
     metad.restore_members(state.metads()?);
+    wait_while_clone(state, runtime, &metad, &request)?;
     if is_new {
         let response = join(runtime, &metad, &request)?;
         // A reinstalled host continues where its predecessor stopped. The predecessor's record of drive
@@ -396,6 +402,33 @@ fn identify(
     Ok((identity, request, metad))
 }
 
+/// Blocks while the state directory is marked as a clone, before any drive is mounted or any client is served.
+fn wait_while_clone(
+    state: &StateDir,
+    runtime: &tokio::runtime::Runtime,
+    metad: &MetadClient,
+    request: &RegisterRequest,
+) -> anyhow::Result<()> {
+    let Some(reason) = state.dir.read(CLONE_FILE)? else { return Ok(()) };
+    tracing::error!(
+        reason,
+        "this host stays out of the cluster. Run blockctl node reset on it, or see \
+         docs/guides/nodes-and-drives.md#after-cloning-a-host"
+    );
+    // The boot of the host must not wait for an administrator.
+    platform::notify_ready();
+    let request = RegisterRequest { attempt: RegistrationAttempt::Clone.into(), ..request.clone() };
+    while state.dir.read(CLONE_FILE)?.is_some() {
+        platform::notify_alive();
+        runtime.block_on(async {
+            // The refusal is expected. The request makes the leader name this host in the cluster's health.
+            let _ = metad.register(&request).await;
+            tokio::time::sleep(CLONE_REPORT_INTERVAL).await;
+        });
+    }
+    Ok(())
+}
+
 /// Registers a new node, retrying until a metad responds. Periodically logs the addresses tried and their
 /// errors.
 fn join(
@@ -408,8 +441,8 @@ fn join(
     loop {
         match runtime.block_on(metad.register(request)) {
             Ok(response) => return Ok(response),
-            Err(CallError::Unavailable) => {}
-            Err(CallError::Refused { message, cause, fix }) => {
+            Err(CallError::Unavailable | CallError::Refused { code: ErrorCode::NODE_RUNNING, .. }) => {}
+            Err(CallError::Refused { message, cause, fix, .. }) => {
                 bail!("cannot join the cluster: {message}\ncause: {cause}\nfix: {fix}")
             }
         }

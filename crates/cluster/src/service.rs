@@ -27,6 +27,7 @@ use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use schema::refusal::AdminRefusal;
 use schema::request::Request;
+use schema::v1::RegisterRequest;
 
 /// An input to [`Service::handle`].
 #[derive(Clone, Debug)]
@@ -227,6 +228,19 @@ impl Service {
     /// caller is the cluster's own, and is not restricted.
     pub fn set_caller(&mut self, token: Token, caller: Caller) {
         self.core.callers.insert(token, caller);
+    }
+
+    /// Decides, as of the latest event, whether a blockd process may register. Only the leader's answer counts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node's previous process may still be running, or if this one is a clone or outdated.
+    pub fn admit_process(
+        &mut self,
+        state: &MetaState,
+        request: &RegisterRequest,
+    ) -> Result<(), AdminRefusal> {
+        self.core.admit_process(state, request)
     }
 
     /// Returns the next effect to perform.

@@ -153,6 +153,21 @@ impl Driver {
         wait.await.map_err(|_| ShuttingDown)
     }
 
+    /// Decides whether a blockd process may register.
+    pub async fn admit_process(
+        &self,
+        request: api::v1::RegisterRequest,
+    ) -> Result<AdminResult, ShuttingDown> {
+        let (done, wait) = oneshot::channel();
+        send(&self.calls, move |task| {
+            // The service learns the time only from events.
+            task.event(ServiceEvent::Wake);
+            let verdict = task.service.admit_process(&task.state, &request).map(|()| AdminResponse::Done);
+            let _ = done.send(task.service.is_leader().then_some(verdict));
+        });
+        wait.await.map_err(|_| ShuttingDown)
+    }
+
     /// Returns the contacts of every node in the cluster.
     pub async fn node_contacts(&self) -> Result<Vec<NodeContacts>, ShuttingDown> {
         let (done, wait) = oneshot::channel();

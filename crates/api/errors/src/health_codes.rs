@@ -222,6 +222,11 @@ health_codes! {
     /// installed on a new host, and a firewall. A failed check is repeated at least once a minute.
     NODE_CHECK_FAILED "A node cannot use a repository, a hook or a Redis server"
 
+    /// A second host runs with a copy of this node's state directory, and is being refused. The node and its guests
+    /// are not affected. Switch the clone off, or run `blockctl node reset` on it. Do not remove or revoke the node,
+    /// because that applies to the original.
+    NODE_CLONE_REFUSED "A clone of a node is running"
+
     /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach
     /// fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are rebuilt on
     /// other nodes that have free capacity.

@@ -8259,6 +8259,9 @@ pub struct BlockdStatus {
     /// The volumes and snapshots that clients of this node have open or are opening, sorted by name.
     #[prost(message, repeated, tag = "15")]
     pub exports: ::prost::alloc::vec::Vec<BlockdExport>,
+    /// Whether metad has yet to accept this process. Until then, the host may be a clone of the node.
+    #[prost(bool, tag = "530")]
+    pub awaits_admission: bool,
 }
 impl ::prost::Name for BlockdStatus {
     const NAME: &'static str = "BlockdStatus";
@@ -14126,6 +14129,12 @@ pub struct RegisterRequest {
     /// The highest feature level that the daemon supports. metad refuses a node that does not support the cluster's.
     #[prost(uint32, tag = "162")]
     pub level_max: u32,
+    /// How metad has answered so far. A new leader has no other way to know.
+    #[prost(enumeration = "RegistrationAttempt", tag = "530")]
+    pub attempt: i32,
+    /// Whether another node is connected to this process.
+    #[prost(bool, tag = "531")]
+    pub has_peers: bool,
 }
 impl ::prost::Name for RegisterRequest {
     const NAME: &'static str = "RegisterRequest";
@@ -14337,6 +14346,43 @@ impl ::prost::Name for WatchEvent {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.WatchEvent".into()
+    }
+}
+/// The earlier registrations of a blockd process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RegistrationAttempt {
+    /// The process has been accepted before.
+    Unspecified = 0,
+    /// The process has been neither accepted nor told to wait.
+    First = 1,
+    /// The process was told to wait for the end of another one.
+    Deferred = 2,
+    /// The state directory is marked as a clone. The request only keeps the health warning alive.
+    Clone = 3,
+}
+impl RegistrationAttempt {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REGISTRATION_ATTEMPT_UNSPECIFIED",
+            Self::First => "REGISTRATION_ATTEMPT_FIRST",
+            Self::Deferred => "REGISTRATION_ATTEMPT_DEFERRED",
+            Self::Clone => "REGISTRATION_ATTEMPT_CLONE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REGISTRATION_ATTEMPT_UNSPECIFIED" => Some(Self::Unspecified),
+            "REGISTRATION_ATTEMPT_FIRST" => Some(Self::First),
+            "REGISTRATION_ATTEMPT_DEFERRED" => Some(Self::Deferred),
+            "REGISTRATION_ATTEMPT_CLONE" => Some(Self::Clone),
+            _ => None,
+        }
     }
 }
 /// Addressing information of a Raft message. A metad rejects messages that are meant for another metad or
@@ -14562,3 +14608,4 @@ words!(WrappingKind);
 words!(HistoryRange);
 words!(VolumeOrder);
 words!(VolumeFilter);
+words!(RegistrationAttempt);

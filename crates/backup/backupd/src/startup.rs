@@ -20,7 +20,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often the daemon checks whether its node has been renamed.
 const RENAME_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Waits until the local blockd responds, and returns its status.
+/// Waits until metad has accepted the local blockd, and returns its status. On a clone of a host, this daemon would
+/// otherwise take the original's running tasks for those of its own previous process.
 async fn wait_for_blockd(options: &Options) -> v1::BlockdStatus {
     let uri = format!("unix://{}", options.blockd_socket.display());
     let mut is_first = true;
@@ -28,6 +29,7 @@ async fn wait_for_blockd(options: &Options) -> v1::BlockdStatus {
         if let Ok(mut blockd) = BlockdAdminClient::connect(uri.clone()).await
             && let Ok(status) = blockd.status(v1::BlockdStatusRequest {}).await
             && !status.get_ref().name.is_empty()
+            && !status.get_ref().awaits_admission
         {
             return status.into_inner();
         }

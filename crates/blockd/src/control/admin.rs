@@ -214,6 +214,7 @@ impl BlockdAdmin for Admin {
             problems: health::problems(&self.member, &status),
             attaching: attaching.collect(),
             exports: exports.collect(),
+            awaits_admission: self.member.awaits_admission(),
         }))
     }
 

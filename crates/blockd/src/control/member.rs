@@ -8,9 +8,11 @@ use super::metad_client::{CallError, MetadClient};
 use super::mount::Mounts;
 use super::nbd_port::NbdPort;
 use crate::state_dir::{StateDir, StateError};
-use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, WatchRequest};
+use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, RegistrationAttempt, WatchRequest};
+use errors::ErrorCode;
 use node::{Combined, Combiner};
 use platform::locked;
+use platform::state_dir::CLONE_FILE;
 use proto::control::clients::ClientReport;
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
@@ -118,6 +120,8 @@ pub struct Member {
     /// The value of the addition counter at the last successful registration, or `None` if a registration is
     /// needed.
     registered: watch::Sender<Option<u64>>,
+    /// How metad has answered the registrations of this process.
+    attempt: Mutex<RegistrationAttempt>,
     snapshot: Mutex<ClusterSnapshot>,
 }
 
@@ -152,6 +156,7 @@ impl Member {
             registration_needed: Notify::new(),
             check_clients: Notify::new(),
             registered: watch::Sender::new(None),
+            attempt: Mutex::new(RegistrationAttempt::First),
             snapshot: Mutex::default(),
         }
     }
@@ -183,6 +188,12 @@ impl Member {
     /// Waits until metad has accepted a registration.
     pub async fn wait_until_registered(&self) {
         let _ = self.registered.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Returns whether metad has never accepted this process.
+    #[must_use]
+    pub fn awaits_admission(&self) -> bool {
+        *locked(&self.attempt) != RegistrationAttempt::Unspecified
     }
 
     /// Queues a drive for registration. Heartbeats and its confirmation wait until it is registered.
@@ -222,17 +233,41 @@ impl Member {
             (drives.0.values().cloned().collect(), drives.1)
         };
         let count = drives.len();
-        let request = RegisterRequest { drives, name: self.name(), ..self.registration.clone() };
+        let attempt = *locked(&self.attempt);
+        let has_peers = !locked(&self.snapshot).reaches.is_empty();
+        let request = RegisterRequest {
+            drives,
+            name: self.name(),
+            attempt: attempt.into(),
+            has_peers,
+            ..self.registration.clone()
+        };
         match self.metad.register(&request).await {
             Ok(response) => {
                 self.shards.broadcast(|| ToShard::NodeName(response.name.clone()));
                 tracing::info!(node = response.name, drives = count, "registered with metad");
                 locked(&self.snapshot).refused = None;
+                *locked(&self.attempt) = RegistrationAttempt::Unspecified;
                 self.registered.send_replace(Some(added));
                 Duration::ZERO
             }
             Err(CallError::Unavailable) => RETRY_INTERVAL,
-            Err(ref error @ CallError::Refused { ref message, ref cause, ref fix }) => {
+            Err(error @ CallError::Refused { code: ErrorCode::NODE_RUNNING, .. }) => {
+                if attempt == RegistrationAttempt::First {
+                    tracing::warn!(%error, "waiting until the node's previous process is silent");
+                }
+                *locked(&self.attempt) = RegistrationAttempt::Deferred;
+                locked(&self.snapshot).refused = Some(error.to_string());
+                RETRY_INTERVAL
+            }
+            Err(CallError::Refused { code: ErrorCode::HOST_IS_CLONE, message, .. }) => {
+                tracing::error!(error = message, "exiting, so that no node can use the copies of the drives");
+                if let Err(error) = self.state.dir.write(CLONE_FILE, &message) {
+                    tracing::error!(%error, "cannot mark state_dir as a clone");
+                }
+                shard::sys::exit_now(1)
+            }
+            Err(ref error @ CallError::Refused { ref message, ref cause, ref fix, .. }) => {
                 tracing::error!(error = message, cause, fix, "metad refused to register this node");
                 locked(&self.snapshot).refused = Some(error.to_string());
                 REFUSED_RETRY_INTERVAL
@@ -303,7 +338,10 @@ impl Member {
     /// Reports a clean shutdown to metad and waits for the response, but not for a metad that was already
     /// unreachable. `runtime` is that of the control thread. Call this from another thread.
     pub fn report_stopped(self: Arc<Self>, runtime: &tokio::runtime::Handle) {
-        if self.metad.last_response().is_none_or(|(_, ago)| ago > METAD_ALIVE_WITHIN) {
+        // A process that was not admitted would report the end of the one that runs as the node.
+        if self.awaits_admission()
+            || self.metad.last_response().is_none_or(|(_, ago)| ago > METAD_ALIVE_WITHIN)
+        {
             return;
         }
         let request = MetaRequest::Stopped { node: self.node, process: self.process };

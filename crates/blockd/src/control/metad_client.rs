@@ -88,7 +88,7 @@ pub enum CallError {
     /// The leader rejected the request with this explanation.
     #[error("metad refused the request: {message}. Cause: {cause}. Fix: {fix}")]
     #[expect(missing_docs, reason = "the error message explains the fields")]
-    Refused { message: String, cause: String, fix: String },
+    Refused { code: ErrorCode, message: String, cause: String, fix: String },
 }
 
 fn node_service(channel: Channel) -> NodeServiceClient<Channel> {
@@ -211,10 +211,10 @@ impl MetadClient {
     async fn handle_failure(&self, address: &str, status: &Status) -> Result<(), CallError> {
         let detail = api::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
-        if let Some(ErrorDetail { message, cause, fix, .. }) =
+        if let Some(ErrorDetail { code, message, cause, fix, .. }) =
             detail.filter(|d| d.error_code() != ErrorCode::NOT_LEADER && d.leader.is_none())
         {
-            return Err(CallError::Refused { message, cause, fix });
+            return Err(CallError::Refused { code: ErrorCode::received(code), message, cause, fix });
         }
         if !matches!(
             status.code(),
@@ -222,7 +222,13 @@ impl MetadClient {
         ) {
             let message = status.message().into();
             let cause = status.code().to_string();
-            return Err(CallError::Refused { message, cause, fix: "check blockd's configuration".into() });
+            let code = ErrorCode::MALFORMED_REQUEST;
+            return Err(CallError::Refused {
+                code,
+                message,
+                cause,
+                fix: "check blockd's configuration".into(),
+            });
         }
         tracing::debug!(metad = address, status = %status.message(), "metad call failed; trying the next address");
         self.note_failure(address, root_cause(status));

@@ -17,6 +17,7 @@ use crate::core::jobs::resyncs::Resyncs;
 use crate::core::membership::liveness::Liveness;
 use crate::core::membership::mounts::MountChecks;
 use crate::core::membership::rollback::RollbackCheck;
+use crate::core::membership::succession::Succession;
 use crate::core::placement::pacing::Pacing;
 use crate::core::placement::planner::Planner;
 use crate::core::placement::reservations::Reservations;
@@ -101,6 +102,7 @@ pub(crate) struct Core {
     pub(crate) mounts: MountChecks,
     pub(crate) effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
+    pub(crate) succession: Succession,
     pub(crate) resyncs: Resyncs,
     pub(crate) watch: Watch,
     pub(crate) planner: Planner,
@@ -135,6 +137,7 @@ impl Core {
         self.leader_since = self.now;
         self.since = self.now;
         self.liveness = Liveness::default();
+        self.succession = Succession::default();
         self.resyncs = Resyncs::default();
         self.planner = Planner::default();
         self.pacing = Pacing::default();

@@ -12,6 +12,10 @@ use std::time::Duration;
 /// How long a new process waits for the previous one to release the directory.
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 
+/// The file that marks a directory as a copy of one that another host uses. It holds the reason. The mark lasts, so
+/// that the clone does not take the original's place when that restarts.
+pub const CLONE_FILE: &str = "clone";
+
 /// The file that holds the directory's [`STATE_FORMAT`] in decimal.
 const FORMAT_FILE: &str = "format";
 /// A directory with any of these files belongs to a cluster.

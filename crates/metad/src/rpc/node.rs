@@ -147,6 +147,7 @@ impl NodeRpc {
     /// Updates the address of a node. A node that a restored state lacks is added back under its old id.
     async fn register_node(&self, request: &RegisterRequest) -> Result<NodeId, Status> {
         let node = self.sender(Claim::Node(NodeId(request.node))).await?;
+        outcome(&self.leadership, self.driver.admit_process(request.clone()).await?)?;
         let identity = PublicKeyId(gate::peer()?.key);
         let zone = request.zone.clone();
         let address = request.data_address.clone();

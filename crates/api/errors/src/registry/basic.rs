@@ -58,6 +58,8 @@ error_codes! {
     /// A running node cannot be removed. Stop its blockd, and then remove the node. The command waits up
     /// to 4 seconds for the node to be marked down. If the setting `node_dead` is longer, run it again. If you
     /// cannot stop it, lock it out with `blockctl node revoke`.
+    ///
+    /// A new blockd process also gets this error until the node's previous one is silent. It retries by itself.
     NODE_RUNNING = 1104, STATE, "Node is still running"
 
     /// `blockctl drive add PATH --no-format` adopts the drive of another node only if that node is down or has
@@ -96,6 +98,11 @@ error_codes! {
     /// `blockctl drive remove` or `blockctl node remove` removed this drive, and its data now lives on
     /// other drives. To use it again, reformat it with `blockctl drive add PATH --force=REASON`.
     DRIVE_REMOVED = 1110, CONFLICT, "Drive was removed from the cluster"
+
+    /// Two hosts have run with copies of one state directory, so the one that came second stays out of the cluster.
+    /// Switch it off, or run `blockctl node reset` on it and add it as a new host. See
+    /// `docs/guides/nodes-and-drives.md#after-cloning-a-host`.
+    HOST_IS_CLONE = 1130, CONFLICT, "Host is a clone of another"
 
     /// `blockctl node readmit` hands a node over to a reinstalled host, but another host is running as that
     /// node. Stop its blockd first, or give the new host another name.

@@ -14,6 +14,7 @@ pub(crate) mod rollback;
 mod rows;
 mod settings;
 pub(crate) mod slices;
+pub(crate) mod succession;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upgrades;

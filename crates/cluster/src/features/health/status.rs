@@ -73,6 +73,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     node_checks(core, state, &conditions, &placements, &mut checks);
     checks.extend(maintenance_checks(state));
     checks.extend(failed_drill_checks(state));
+    core.clone_checks(state, &mut checks);
     drive_checks(core, state, &conditions, &placements, &mut checks);
     growth_checks(core, state, &mut checks);
     report_checks(core, state, &mut checks);

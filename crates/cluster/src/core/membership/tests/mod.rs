@@ -9,4 +9,5 @@ mod move_costs;
 mod nodes;
 mod rollback;
 mod slices;
+mod succession;
 mod versions;

@@ -1,0 +1,153 @@
+//! Decides whether a new blockd process may take the place of its node's previous one.
+//!
+//! A clone of a host has the node's key, and can have any process number. But the lock on the state directory allows
+//! only one process at a time, so two that overlap run on different hosts. A new process therefore waits while the
+//! previous one shows signs of life, and is a clone if the heartbeats continue.
+//!
+//! Nothing here is replicated. A process says in each request how it was answered before, and a clone records the
+//! verdict in its state directory. See `docs/decisions/0109-clones-and-addresses.md`.
+
+use crate::core::leader::Core;
+use crate::state::MetaState;
+use errors::{ErrorCode, Failure, health_codes};
+use proto::text::list;
+use proto::{NodeId, Span, Time};
+use schema::refusal::AdminRefusal;
+use schema::v1::{Health, HealthCheck, ProblemSubject, RegisterRequest, RegistrationAttempt};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A heartbeat proves that two processes overlap if it arrives this long after the second one's first request. An
+/// earlier heartbeat may have been sent by a process that has exited since.
+const OVERLAP: Span = Span::secs(3);
+/// A process that has not repeated its request for this long is forgotten.
+const FORGET_AFTER: Span = Span::secs(10);
+
+/// A process that this leader has not admitted.
+#[derive(Clone, Copy, Debug)]
+struct Contender {
+    first_request: Time,
+    last_request: Time,
+    /// Whether an earlier leader has told it to wait. That leader has seen a process which this one may not know yet.
+    is_inherited: bool,
+    is_clone: bool,
+}
+
+/// The leader's memory of recent registrations.
+#[derive(Debug, Default)]
+pub(crate) struct Succession {
+    /// By node, data address and process number.
+    contenders: BTreeMap<(NodeId, String, u64), Contender>,
+    /// When and at which address each node last had a process admitted.
+    admitted: BTreeMap<NodeId, (Time, String)>,
+}
+
+impl Core {
+    /// Fails unless the process that has sent `request` may act as its node.
+    pub(crate) fn admit_process(
+        &mut self,
+        state: &MetaState,
+        request: &RegisterRequest,
+    ) -> Result<(), AdminRefusal> {
+        let id = NodeId(request.node);
+        let attempt = request.attempt();
+        let Some(node) = state.nodes().get(&id) else {
+            // Restored metadata may lack the node, and must not learn it from a clone.
+            return if attempt == RegistrationAttempt::Clone { Err(cloned(&request.name)) } else { Ok(()) };
+        };
+        if attempt == RegistrationAttempt::Unspecified {
+            return Ok(());
+        }
+        let now = self.now;
+        let key = (id, request.data_address.clone(), request.process);
+        let heard_at = self.current_report(state, id).map(|heartbeat| heartbeat.at);
+        self.succession.contenders.retain(|_, contender| now.since(contender.last_request) < FORGET_AFTER);
+        let contender = self.succession.contenders.entry(key.clone()).or_insert(Contender {
+            first_request: now,
+            last_request: now,
+            is_inherited: attempt == RegistrationAttempt::Deferred,
+            is_clone: false,
+        });
+        contender.last_request = now;
+        // Heartbeats that were queued during a stall of this leader prove nothing.
+        let proof_at = contender.first_request.max(self.since) + OVERLAP;
+        contender.is_clone =
+            attempt == RegistrationAttempt::Clone || heard_at.is_some_and(|at| at >= proof_at);
+        if contender.is_clone {
+            return Err(cloned(&node.name));
+        }
+
+        let has_moved = node.address != request.data_address;
+        let must_wait = if has_moved || contender.is_inherited {
+            !self.is_silent(state, request)
+        } else {
+            // An ordinary restart does not wait, because the watch stream has closed with its process.
+            heard_at.is_some()
+        };
+        // A process that has just been admitted has had no time for a heartbeat.
+        let has_rival = self.succession.admitted.get(&id).is_some_and(|(at, address)| {
+            *address != request.data_address && now.since(*at) < state.settings().node_dead()
+        });
+        if must_wait || has_rival {
+            let message = format!("Node {} may still be running at {}", node.name, node.address);
+            return Err(Failure::new(ErrorCode::NODE_RUNNING, message)
+                .cause("a new process takes a node's place only when the previous one is silent")
+                .fix("wait a few seconds; if this host is a clone, switch it off")
+                .into());
+        }
+        self.succession.contenders.remove(&key);
+        // With an equal number, the previous process could return and act as the node too.
+        if has_moved && (1..=node.process.0).contains(&request.process) {
+            return Err(AdminRefusal::NodeIdentityMismatch {
+                name: node.name.clone(),
+                node: id,
+                known: node.address.clone(),
+                address: request.data_address.clone(),
+                up: false,
+            });
+        }
+        self.succession.admitted.insert(id, (now, request.data_address.clone()));
+        Ok(())
+    }
+
+    /// Returns whether neither this leader nor another node hears the previous process of the request's node.
+    fn is_silent(&self, state: &MetaState, request: &RegisterRequest) -> bool {
+        let id = NodeId(request.node);
+        // If the old address leads to the same host, the peers reach the new process and not the previous one.
+        let is_reached = !request.has_peers && self.liveness.is_reached(self.now, state, id);
+        // A node that is held down or isolated counts as down although it sends heartbeats.
+        let is_heard = self.liveness.current(self.now, state.settings().node_dead(), id).is_some();
+        let has_ended = state.node_down(id) || state.nodes()[&id].is_stopped();
+        has_ended && self.has_listened_full_period(state) && !is_heard && !is_reached
+    }
+
+    /// Adds a warning for each node of which a clone is running.
+    pub(crate) fn clone_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        let mut clones = BTreeMap::<NodeId, BTreeSet<&String>>::new();
+        for ((node, address, _), contender) in &self.succession.contenders {
+            if contender.is_clone && self.now.since(contender.last_request) < FORGET_AFTER {
+                clones.entry(*node).or_default().insert(address);
+            }
+        }
+        for (node, addresses) in clones {
+            let addresses = list(&Vec::from_iter(addresses));
+            checks.push(HealthCheck {
+                health: Health::Warn.into(),
+                code: health_codes::NODE_CLONE_REFUSED.into(),
+                subject: Some(ProblemSubject::of_node(node)),
+                text: format!(
+                    "A clone of node {} runs at {addresses}, and is refused",
+                    state.node_name(node)
+                ),
+                action: "switch the clone off, or run this on the clone: blockctl node reset".into(),
+                ..Default::default()
+            });
+        }
+    }
+}
+
+fn cloned(name: &str) -> AdminRefusal {
+    Failure::new(ErrorCode::HOST_IS_CLONE, format!("This host is a clone of node {name}"))
+        .cause("another host has been running with a copy of the same state directory")
+        .fix("run blockctl node reset on this host, and add it as a new one")
+        .into()
+}
