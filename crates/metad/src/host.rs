@@ -15,14 +15,15 @@ use crate::server::{DATABASE_FILE, Metad};
 use anyhow::{Context, bail};
 use api::enroll::CREDENTIAL_FILE;
 use api::listener::ACCEPT_BACKOFF;
-use api::pki::Credential;
+use api::pki::{Credential, Subject, Tls};
+use api::tls::Security;
 use api::v1::local_service_server::LocalServiceServer;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
 use platform::reserve::Reserve;
-use platform::state_dir::{LOCK_WAIT, LockedDir};
+use platform::state_dir::{CLONE_FILE, LOCK_WAIT, LockedDir};
 use platform::{Address, OptionalPort};
 use std::fs::Permissions;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -43,6 +44,8 @@ const RESERVE_BYTES: u64 = 32 << 20;
 const BIND_WAIT: Duration = Duration::from_secs(10);
 /// How long requests on the local socket may take to finish once Raft has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The file in the state directory that holds the advertised address of the previous start.
+const ADVERTISED_FILE: &str = "advertised";
 
 /// A metad that has bound its listeners. Call [`Host::serve`] to accept requests.
 pub struct Host {
@@ -65,8 +68,8 @@ impl Host {
     /// starts Raft.
     ///
     /// # Errors
-    /// Fails if the directory is in use or belongs to another metad, if an address cannot be bound, or if the
-    /// credential or the database is unreadable.
+    /// Fails if the directory is in use, is a clone or belongs to another metad, if an address cannot be bound, or if
+    /// the credential or the database is unreadable.
     pub async fn open(config: &Config) -> anyhow::Result<Host> {
         let dir = LockedDir::open(&config.state_dir, "metad", LOCK_WAIT)?;
         let database = dir.path().join(DATABASE_FILE);
@@ -81,7 +84,9 @@ impl Host {
         };
         let site = open_site(&dir, config).await?;
         let (local, started) = LocalRpc::new(config, advertised(config, &address, site.as_ref())?);
-        match Credential::load(&dir.path().join(CREDENTIAL_FILE))? {
+        let credential = Credential::load(&dir.path().join(CREDENTIAL_FILE))?;
+        check_not_clone(&dir, &address, credential.as_ref()).await?;
+        match credential {
             Some(credential) => local.start(credential).await?,
             None if dir.path().join(DATABASE_FILE).exists() => bail!(
                 "{} has a database but no {CREDENTIAL_FILE}. Move the directory away, and replace this metad as \
@@ -156,6 +161,37 @@ impl Host {
         let _ = std::fs::remove_file(&self.local.config().admin_socket);
         result
     }
+}
+
+/// Fails if this metad has a new `address` although it still responds at its previous one, or has ever done so. The
+/// clone of a sole voter needs no votes, and would lead a second cluster with the same nodes.
+async fn check_not_clone(
+    dir: &LockedDir,
+    address: &str,
+    credential: Option<&Credential>,
+) -> anyhow::Result<()> {
+    let previous = dir.read(ADVERTISED_FILE)?;
+    let has_moved = previous.as_deref() != Some(address);
+    if has_moved
+        && dir.read(CLONE_FILE)?.is_none()
+        && let (Some(previous), Some(credential)) = (previous, credential)
+        && let Subject::Metad(id) = credential.identity().subject
+    {
+        // This process accepts no connections yet, so it cannot respond to itself under another name.
+        let security = Security::Metad(Tls::new(credential.clone())?, id);
+        if api::tls::connect(&previous, &security).await.is_ok() {
+            dir.write(CLONE_FILE, &format!("This host is a clone of metad {id} at {previous}"))?;
+        }
+    }
+    if let Some(reason) = dir.read(CLONE_FILE)? {
+        bail!(
+            "{reason}. Run blockctl node reset on it, or see docs/guides/nodes-and-drives.md#after-cloning-a-host"
+        );
+    }
+    if has_moved {
+        dir.write(ADVERTISED_FILE, address)?;
+    }
+    Ok(())
 }
 
 /// Binds the dashboard's port. If that was not configured and is taken, metad runs without a dashboard, because an

@@ -426,6 +426,9 @@ pub struct MetadInfo {
     /// The certificates of the cluster's authorities, in PEM encoding. They are public.
     #[prost(string, tag = "174")]
     pub authorities_pem: ::prost::alloc::string::String,
+    /// A random number that changes with every start. It tells a metad from a clone of its host.
+    #[prost(uint32, tag = "530")]
+    pub process: u32,
     /// The state of its key file, for callers that may list keys. `name` is empty.
     #[prost(message, optional, tag = "195")]
     pub keys: ::core::option::Option<MetadKeys>,
@@ -14405,6 +14408,9 @@ pub struct RaftEnvelope {
     /// that it has lost its state.
     #[prost(uint64, tag = "5")]
     pub last_log_index: u64,
+    /// The sender's `MetadInfo.process`.
+    #[prost(uint32, tag = "530")]
+    pub process: u32,
 }
 impl ::prost::Name for RaftEnvelope {
     const NAME: &'static str = "RaftEnvelope";

@@ -311,8 +311,8 @@ impl Elections {
         self.provenance.is_confirmed() || covers(last_log, &self.applied_by_voters().await)
     }
 
-    /// Handles a probe from metad `from` and returns the encoded verdict.
-    pub async fn on_probe(&self, from: MetadId, payload: &[u8]) -> Result<Vec<u8>, Status> {
+    /// Handles a probe from this `process` of metad `from`, and returns the encoded verdict.
+    pub async fn on_probe(&self, from: MetadId, process: u32, payload: &[u8]) -> Result<Vec<u8>, Status> {
         let probe: Probe = decode(payload)?;
         if let Some(vote) = probe.resigning {
             if self.metrics().vote == vote && !self.has_copied_database() {
@@ -322,7 +322,8 @@ impl Elections {
             }
             return Ok(encode(&Verdict::Reachable));
         }
-        let verdict = if self.contact(from, &probe.address).await.is_none() {
+        // A clone of the sender's host names the original's address. If that counted, both could lead in one term.
+        let verdict = if self.contact(from, &probe.address).await.is_none_or(|info| info.process != process) {
             Verdict::Unreachable
         } else if self.supports(probe.last_log).await {
             Verdict::Supported

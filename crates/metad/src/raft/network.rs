@@ -27,6 +27,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -60,6 +61,8 @@ type SharedConnection = Arc<Mutex<Option<RaftServiceClient<Channel>>>>;
 pub struct Transport {
     /// This metad's id.
     pub id: MetadId,
+    /// A random number that tells this process from one on a clone of the host.
+    pub process: u32,
     pub cluster: ClusterCell,
     pub tls: api::pki::Tls,
     pub responsiveness: Responsiveness,
@@ -75,6 +78,7 @@ impl Transport {
     pub fn new(id: MetadId, state_dirs: StateDirs, tls: api::pki::Tls) -> Transport {
         Transport {
             id,
+            process: (RandomState::new().hash_one(id) >> 32) as u32,
             tls,
             cluster: ClusterCell::default(),
             responsiveness: Responsiveness::default(),
@@ -121,7 +125,7 @@ impl Transport {
             voter = m.membership_config.membership().voter_ids().any(|id| id == to);
             last_log_index = m.last_log_index.unwrap_or(0);
         }
-        RaftEnvelope { to, from: self.id, cluster, voter, last_log_index }
+        RaftEnvelope { to, from: self.id, cluster, voter, last_log_index, process: self.process }
     }
 
     fn request(&self, to: MetadId, payload: Vec<u8>, timeout: Duration) -> tonic::Request<RaftRequest> {

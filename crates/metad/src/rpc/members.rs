@@ -200,6 +200,7 @@ impl Members {
             level_max: SUPPORTED.max.0.into(),
             dashboard: self.dashboard.clone(),
             wall_ms: platform::wall_ms(),
+            process: self.transport.process,
             certificate_expires_ms: self.transport.tls.credential().certificate().expires_ms(),
             ..MetadInfo::default()
         }

@@ -144,8 +144,8 @@ impl RaftService for RaftRpc {
     async fn probe(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
-        let from = call.envelope.map_or(0, |envelope| envelope.from);
-        let payload = self.elections.on_probe(from, &call.payload).await?;
+        let RaftEnvelope { from, process, .. } = call.envelope.unwrap_or_default();
+        let payload = self.elections.on_probe(from, process, &call.payload).await?;
         Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }
 

@@ -355,8 +355,7 @@ async fn a_message_for_another_metad_or_cluster_is_refused() {
     let m1 = start(dir.path(), 1).await;
     m1.init_alone().await;
     let mut peer = RaftServiceClient::new(m1.channel(&m1.tls()));
-    let envelope =
-        |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 1, cluster, voter: false, last_log_index: 0 };
+    let envelope = |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 1, cluster, ..Default::default() };
     for (envelope, want) in [
         (envelope(7, Vec::new()), "this is metad 1, not 7"),
         (envelope(1, vec![5; 16]), "this metad belongs to another cluster"),
@@ -397,7 +396,7 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     assert_eq!(empty.raft().metrics().borrow().last_log_index, None);
     let mut peer = RaftServiceClient::new(empty.channel(&all[0].tls()));
     let envelope =
-        v1::RaftEnvelope { to: lost, from: 1, cluster: Vec::new(), voter: true, last_log_index: 100 };
+        v1::RaftEnvelope { to: lost, from: 1, voter: true, last_log_index: 100, ..Default::default() };
     let call = v1::RaftRequest { envelope: Some(envelope), payload: Vec::new() };
     assert_eq!(peer.vote(call).await.unwrap_err().message(), format!("metad {lost} has lost its state_dir"));
     // The remedy is to remove it and to add a metad with a new id.

@@ -37,10 +37,14 @@ const TTL_MAX_MS: u64 = 36_500 * 24 * 60 * 60_000;
 
 /// A metad counts as down if it has not called `Renew` for this long.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A metad's new address is recorded only when no `Renew` call has come from the old one for this long.
+const MOVE_DELAY: Duration = Duration::from_secs(5);
 
 /// The contents of a daemon's latest `Renew` call.
 struct Report {
     at: Instant,
+    /// The advertised address of a metad.
+    address: String,
     authorities: Vec<Vec<u8>>,
     expires_ms: u64,
     dashboard: String,
@@ -293,8 +297,15 @@ impl EnrollmentService for Issuer {
         let hosts = normalize(&request.hosts);
         if let Subject::Metad(id) = peer.subject {
             let moved = roster.access.metads().get(&id).is_some_and(|row| row.address != request.address);
+            // A metad and its clone would otherwise take the address from each other with every call.
+            let has_rival = locked(&self.reports)
+                .get(&peer.subject)
+                .is_some_and(|report| report.address != request.address && report.at.elapsed() < MOVE_DELAY);
+            if moved && has_rival {
+                return Ok(Response::new(v1::RenewResponse { certificates: None, members: self.voters() }));
+            }
             if moved && platform::config::is_endpoint(&request.address) {
-                self.apply(&[], MetadMove { id, address: request.address }).await?;
+                self.apply(&[], MetadMove { id, address: request.address.clone() }).await?;
             }
         }
         let current = request.current.unwrap_or_default();
@@ -302,7 +313,13 @@ impl EnrollmentService for Issuer {
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
         let authorities = current.authorities.clone();
         let dashboard = request.dashboard;
-        let report = Report { at: Instant::now(), authorities, expires_ms: old.expires_ms(), dashboard };
+        let report = Report {
+            at: Instant::now(),
+            address: request.address,
+            authorities,
+            expires_ms: old.expires_ms(),
+            dashboard,
+        };
         locked(&self.reports).insert(peer.subject.clone(), report);
         let steady = self.driver.read(|state| state.is_clock_steady(wall_ms())).await?;
         let now = SystemTime::now();

@@ -128,3 +128,41 @@ async fn all_members_move_at_once_and_keep_their_addresses_after_a_restart() {
     assert_eq!(names(leader(&Vec::from_iter(&all))).await, ["a", "b"]);
     stop(all).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_of_a_sole_voter_does_not_start_even_after_the_original_has_stopped() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = start(dir.path(), 1).await;
+    original.init_alone().await;
+    std::fs::create_dir(dir.path().join("clone")).unwrap();
+    for file in ["format", "advertised", "credential.pem", "metad.redb"] {
+        std::fs::copy(original.state_dir.join(file), dir.path().join("clone").join(file)).unwrap();
+    }
+    let text = format!("state_dir = 'clone'\nadmin_socket = 'clone/sock'\naddress = '{NEW_IP}:0'\n");
+    let config = Config::parse(&text, &dir.path().join("metad.toml")).unwrap();
+    let refusal = async || Host::open(&config).await.map(drop).unwrap_err().to_string();
+    assert!(refusal().await.contains("is a clone of metad 1"));
+    original.stop().await;
+    assert!(refusal().await.contains("is a clone of metad 1"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_probe_counts_only_if_its_sender_is_the_process_at_the_members_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let all = group(dir.path()).await;
+    let sender = &all[0];
+    let receiver = &all[1];
+    let is_reachable = async |process: u32| {
+        let envelope =
+            Some(v1::RaftEnvelope { to: receiver.id, from: sender.id, process, ..Default::default() });
+        // A leader's probe has an address, no log position and no vote.
+        let payload = postcard::to_stdvec(&(&sender.address, None::<()>, None::<()>)).unwrap();
+        let mut client = RaftServiceClient::new(receiver.channel(&sender.tls()));
+        // The first verdict is `Unreachable`.
+        client.probe(v1::RaftRequest { envelope, payload }).await.unwrap().into_inner().payload != [0]
+    };
+    let process = info(sender).await.process;
+    wait_until("the original's probe", async || is_reachable(process).await).await;
+    assert!(!is_reachable(!process).await);
+    stop(all).await;
+}
