@@ -5,13 +5,14 @@ use crate::host::installation::{Daemon, Installation};
 use crate::prelude::*;
 use api::pki::Subject;
 use client::control::DEFAULT_TIMEOUT;
+use platform::state_dir::CLONE_FILE;
 use proto::limits::DRIVE_MIN;
 use std::io;
 
 /// Make this host forget its cluster, so that it can join one again.
 ///
-/// Run this on a host after `node remove`. It stops metad and blockd, and deletes their configuration files, keys and
-/// state. It does not read or write any drive.
+/// Run this on a host after `node remove`, or on a refused clone of a host. It stops metad and blockd, and deletes
+/// their configuration files, keys and state. It does not read or write any drive.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("node reset", "node reset --abandon"))]
 pub struct Reset {
@@ -39,7 +40,8 @@ impl Reset {
             return Ok(preview);
         }
         let changed = metad.is_configured() || blockd.is_configured();
-        if self.force {
+        // The metad of a clone has the ID of the original, which must stay in the cluster.
+        if self.force && !is_clone(&metad) && !is_clone(&blockd) {
             leave(&metad).await?;
         }
         blockd.stop()?;
@@ -65,14 +67,28 @@ impl Reset {
     }
 }
 
+fn is_clone(daemon: &Daemon) -> bool {
+    daemon.state_dir().join(CLONE_FILE).exists()
+}
+
 /// Fails unless the cluster can do without this host's state.
 async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     let refuse = |message: &str, fix: &str| Err(Failure::new(ErrorCode::HOST_NOT_REMOVED, message).fix(fix));
-    let remove = "run blockctl node remove on another host first, or add --abandon";
-    if credential_of(metad)?.is_none() {
+    let remove = if is_clone(metad) {
+        "this host is a clone; stop its blockd, and try again"
+    } else {
+        "run blockctl node remove NODE on another host first, or add --abandon"
+    };
+    if credential_of(metad)?.is_none() || is_clone(metad) {
         // A node can only be removed while it is down.
-        let in_service = credential_of(blockd)?.is_some() && blockd.is_running();
+        let in_service = credential_of(blockd)?.is_some() && blockd.is_running() && !is_clone(blockd);
         return if in_service { refuse("blockd is enrolled and running", remove) } else { Ok(()) };
+    }
+    if is_clone(blockd) {
+        return refuse(
+            "blockd on this host is a clone, but its metad may be the original",
+            "if the other host runs the metad too, add --abandon",
+        );
     }
     let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;
     match control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await {

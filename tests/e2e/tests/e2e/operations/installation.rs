@@ -328,6 +328,53 @@ fn a_running_host_is_locked_out_and_returns_only_after_it_is_readmitted() -> Res
 }
 
 #[test]
+#[ignore = "waits for several timeouts"]
+fn a_clone_of_a_host_never_takes_its_place_and_joins_after_a_reset() -> Result<()> {
+    let hosts = Hosts::new(7)?;
+    let both = "metad.service blockd.service";
+    hosts.init(&format!("--address {}", hosts.ip(1)))?;
+    (2..=3).try_for_each(|host| hosts.join(host, "").map(drop))?;
+    (1..=3).try_for_each(|host| hosts.add_drive(host))?;
+    hosts.ctl(1, "volume create v --size 8MiB")?;
+    hosts.wait_for(1, &[], "h1 h2 h3")?;
+    hosts.systemctl(3, "stop blockd.service metad.service")?;
+    hosts.command(4, "cp -a --sparse=always h3 h4").run()?;
+    hosts.systemctl(3, &format!("start {both}"))?;
+    hosts.wait_for(1, &[], "h1 h2 h3")?;
+
+    for file in ["etc/blockd/metad.toml", "etc/blockd/blockd.toml", "var/lib/blockd/drives"] {
+        let text = std::fs::read_to_string(hosts.path(4, file))?;
+        let text =
+            text.replace(&hosts.ip(3), &hosts.ip(4)).replace("/h3/", "/h4/").replace("\"h3\"", "\"h4\"");
+        std::fs::write(hosts.path(4, file), text)?;
+    }
+    // Each start that has failed because of the old address has raised this counter.
+    std::fs::write(hosts.path(4, "var/lib/blockd/process"), "100\n")?;
+    hosts.systemctl(4, &format!("start {both}"))?;
+    e2e::wait_until("the refusal of both daemons", 60, || {
+        hosts.write(3)?;
+        Ok(["metad", "blockd"]
+            .iter()
+            .all(|daemon| hosts.path(4, &format!("var/lib/{daemon}/clone")).exists()))
+    })?;
+    hosts.systemctl(4, &format!("restart {both}"))?;
+    hosts.wait_for(1, &["NODE_CLONE_REFUSED"], "h1 h2 h3")?;
+
+    // Neither an election nor an outage of the original lets the clone in.
+    hosts.systemctl(1, "restart metad.service")?;
+    hosts.systemctl(3, "kill blockd.service")?;
+    e2e::wait_until("h3 to be down", 60, || Ok(hosts.ctl(2, "node show h3")?["up"] == false))?;
+    hosts.systemctl(3, "start blockd.service")?;
+    hosts.wait_for(2, &["NODE_CLONE_REFUSED"], "h1 h2 h3")?;
+    assert_eq!(hosts.ctl(2, "node show h3")?.string("data_address")?, format!("{}:7420", hosts.ip(3)));
+    hosts.check(3)?;
+
+    hosts.install(4, "node reset")?.success()?;
+    hosts.join(4, "")?;
+    hosts.wait_for(4, &[], "h1 h2 h3")
+}
+
+#[test]
 fn hosts_follow_a_name_to_its_new_address() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return prerequisites::skip("needs root for a private /etc/hosts");
