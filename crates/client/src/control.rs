@@ -11,20 +11,21 @@
 //! outcome is unknown. If no leader responds for two seconds, the client asks all metads for their state, and
 //! stops waiting if they cannot form a quorum.
 
+use crate::known_metads::{KnownMetads, add_missing};
 use crate::survey::Survey;
 use api::dry_run;
 use api::error::root_cause;
 use api::pki::Tls;
 use api::tls::Security;
-use api::v1::ErrorDetail;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_client::LocalServiceClient;
+use api::v1::{ErrorDetail, MetadRequest, MetadRole};
 use errors::ErrorCode;
 use schema::calls::Call;
 use schema::reflect::DynamicMessage;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -41,6 +42,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request goes without a leader before the client checks for a quorum, and again after that.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a response is held back while the client asks for the current metads.
+const LEARN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The ways in which a control-plane request can fail.
 #[derive(Debug, thiserror::Error)]
@@ -153,6 +156,7 @@ struct Directory {
 pub struct Control {
     directory: Mutex<Directory>,
     tls: Option<Tls>,
+    known: Option<Arc<KnownMetads>>,
     timeout: Duration,
     attempt_timeout: Duration,
 }
@@ -187,6 +191,7 @@ impl Control {
         Control {
             directory: Mutex::new(directory),
             tls: None,
+            known: None,
             timeout: DEFAULT_TIMEOUT,
             attempt_timeout: ATTEMPT_TIMEOUT,
         }
@@ -201,7 +206,29 @@ impl Control {
             }
         }
         let directory = Mutex::new(Directory { endpoints, channels: BTreeMap::new(), current: 0 });
-        Ok(Control { directory, tls, timeout, attempt_timeout: ATTEMPT_TIMEOUT })
+        Ok(Control { directory, tls, known: None, timeout, attempt_timeout: ATTEMPT_TIMEOUT })
+    }
+
+    /// Makes the client keep `known` current.
+    pub(crate) fn remembering(self, known: KnownMetads) -> Control {
+        Control { known: Some(Arc::new(known)), ..self }
+    }
+
+    /// Asks the metad that has just responded at `address` for the current members, if that is due.
+    async fn learn_metads(&self, address: &str) {
+        let Some(known) = self.known.as_ref().filter(|known| known.begin_refresh()) else { return };
+        let channel = self.directory().channels.get(address).cloned();
+        let Some(mut metad) = channel.map(rpc) else { return };
+        let Ok(info) = attempt(address, LEARN_TIMEOUT, metad.metad(MetadRequest::default())).await else {
+            return;
+        };
+        // The list of any other metad may be arbitrarily old.
+        if info.role() == MetadRole::Leader {
+            let members = Vec::from_iter(info.members.into_iter().map(|member| member.address));
+            add_missing(&mut self.directory().endpoints, &members);
+            // The directory may be read-only. The removal of a host names the users for that case.
+            let _ = known.store(address, &members);
+        }
     }
 
     /// Makes the client try these addresses first. It has no effect on a client of local sockets.
@@ -213,7 +240,13 @@ impl Control {
     /// Returns a client for the same metads with a different timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Control {
-        Control { directory: Mutex::new(self.directory().clone()), tls: self.tls.clone(), timeout, ..*self }
+        Control {
+            directory: Mutex::new(self.directory().clone()),
+            tls: self.tls.clone(),
+            known: self.known.clone(),
+            timeout,
+            ..*self
+        }
     }
 
     /// Makes each attempt wait for up to `timeout` instead of five seconds, for a call that takes long by design.
@@ -267,7 +300,10 @@ impl Control {
         loop {
             let (address, channel, timeout) = self.prepare_attempt(&mut attempts).await?;
             match attempt(&address, timeout, method(&mut rpc(channel), request.clone())).await {
-                Ok(response) => return Ok(response),
+                Ok(response) => {
+                    Box::pin(self.learn_metads(&address)).await;
+                    return Ok(response);
+                }
                 Err(failure) => self.handle_failure(&mut attempts, &address, failure).await?,
             }
         }

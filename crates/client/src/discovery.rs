@@ -4,6 +4,7 @@
 //! the files that `blockctl user create` writes.
 
 use crate::control::{Control, ControlError, is_socket};
+use crate::known_metads::KnownMetads;
 use api::pki::{Credential, Tls};
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
@@ -28,6 +29,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the directory of the credential, given the `path` of the configuration file.
+    fn credential_dir(&self, path: &Path) -> PathBuf {
+        path.parent().unwrap_or(Path::new(".")).join(&self.certificates)
+    }
+
     /// Returns the text of the file.
     ///
     /// # Panics
@@ -47,7 +53,8 @@ impl Config {
 /// 4. the environment variable `BLOCKD_ENDPOINT`,
 /// 5. the file that `BLOCKD_CONFIG` names, `~/.config/blockd/blockctl.toml`, or `/etc/blockd/blockctl.toml`.
 ///
-/// The credential for TCP always comes from the configuration file.
+/// The credential for TCP always comes from the configuration file. The client records new metads in the credential's
+/// directory, so that it still finds the cluster after its hosts have been replaced.
 ///
 /// # Errors
 ///
@@ -80,7 +87,9 @@ pub fn discover(
     match path.or_else(|| usual.into_iter().find(|path| path.exists())) {
         Some(path) => {
             let (config, tls) = load(&path)?;
-            Control::with_tls(if endpoints.is_empty() { config.endpoints } else { endpoints }, tls, timeout)
+            let known = KnownMetads::new(&config.credential_dir(&path), config.endpoints);
+            let endpoints = if endpoints.is_empty() { known.endpoints() } else { endpoints };
+            Ok(Control::with_tls(endpoints, tls, timeout)?.remembering(known))
         }
         None if endpoints.is_empty() => Err(ControlError::NotConfigured { denied }),
         // This reports the missing credential, or else an invalid address.
@@ -99,7 +108,7 @@ pub fn load(path: &Path) -> Result<(Config, Tls), ControlError> {
     }
     let read = |path: &Path| std::fs::read_to_string(path).map_err(invalid(path));
     let config: Config = toml::from_str(&read(path)?).map_err(invalid(path))?;
-    let dir = path.parent().unwrap_or(Path::new(".")).join(&config.certificates);
+    let dir = config.credential_dir(path);
     let [key, certificate, authorities] = CREDENTIAL_FILES.map(|name| read(&dir.join(name)));
     let credential = Credential::from_parts(&key?, &certificate?, &authorities?).map_err(invalid(&dir))?;
     // metad would only close the connection, which looks like an outage.

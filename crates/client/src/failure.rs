@@ -12,7 +12,8 @@ impl From<ControlError> for Failure {
             ControlError::Unreachable { endpoints, cause } => {
                 Failure::new(ErrorCode::NO_LEADER, format!("cannot reach a metad leader at {endpoints}"))
                     .cause(cause)
-                    .fix("start the metads, and check the addresses, the network and the client certificate")
+                    .fix("start the metads, and check the addresses, the network and the client certificate; if the \
+                         hosts have been replaced, name a current one once with --endpoint HOST:PORT")
             }
             ControlError::NoQuorum { reachable, unreachable, outcome_unknown } => {
                 let up = reachable.len();

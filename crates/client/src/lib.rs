@@ -29,6 +29,7 @@ pub mod control;
 pub mod discovery;
 mod failure;
 pub mod follow;
+mod known_metads;
 pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;
