@@ -3336,6 +3336,9 @@ pub struct User {
     /// When that certificate expires, in Unix milliseconds.
     #[prost(uint64, required, tag = "4")]
     pub expires_ms: u64,
+    /// The voters' addresses when it was issued, which the user's configuration file names.
+    #[prost(string, repeated, tag = "5")]
+    pub endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for User {
     const NAME: &'static str = "User";

@@ -226,7 +226,8 @@ fn advertised(config: &Config, address: &str, site: Option<&Site>) -> anyhow::Re
     };
     let hosts = [main.host().to_owned(), web.host().to_owned()].into_iter().chain(platform::host_name());
     let hosts = hosts.chain(config.certificate_names.iter().cloned()).collect();
-    Ok(Advertised { address: address.into(), dashboard, hosts })
+    let web_certificate = site.and(config.web_certificate.clone());
+    Ok(Advertised { address: address.into(), dashboard, hosts, web_certificate })
 }
 
 /// Returns the router of the local socket.

@@ -55,6 +55,11 @@ health_codes! {
     /// automatically: run `blockctl user create --replace` or `blockctl token create --replace`.
     CERTIFICATE_EXPIRING "A certificate expires soon"
 
+    /// The Kubernetes driver finds the cluster through the addresses in its Secret, which it cannot update. Hosts have
+    /// been added, removed or moved since, and at most one of those addresses still belongs to a metad. Without it, no
+    /// claim can be created or attached. Follow `docs/guides/kubernetes.md#replace-the-credential`.
+    CLIENT_ADDRESSES_STALE "A client is about to lose the cluster"
+
     /// A host's clock differs from that of most nodes by more than a minute. Correct it, for
     /// example with NTP. If it is the leader's, policies neither create nor delete snapshots. Everything else
     /// works normally. `blockctl doctor` reports any host whose clock is off by more than five seconds.

@@ -510,6 +510,9 @@ pub struct RemovedHost {
     /// Id of its metad, if it had one.
     #[prost(uint64, optional, tag = "3")]
     pub metad: ::core::option::Option<u64>,
+    /// The holders of certificates and API tokens, as in `user ann`. Their settings may name this host.
+    #[prost(string, repeated, tag = "4")]
+    pub clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for RemovedHost {
     const NAME: &'static str = "RemovedHost";
@@ -4249,6 +4252,9 @@ pub struct RenewRequest {
     /// The address of a metad's dashboard, as in `MetadInfo`.
     #[prost(string, tag = "4")]
     pub dashboard: ::prost::alloc::string::String,
+    /// When the certificate in a metad's `web_certificate` expires, in Unix milliseconds. Unset if there is none.
+    #[prost(uint64, optional, tag = "530")]
+    pub web_certificate_expires_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for RenewRequest {
     const NAME: &'static str = "RenewRequest";

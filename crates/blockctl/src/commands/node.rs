@@ -303,6 +303,13 @@ async fn remove(context: &Context, node: String) -> Result<Output> {
     if host.metad.is_some() {
         text += " and its metad\nTo use the host again, run this on it: blockctl node reset";
     }
+    if !host.clients.is_empty() {
+        text += &format!(
+            "\nThese clients may still name the host in a blockctl.toml, an NBD URI or a URL: {}\n\
+             See docs/reference/behaviour.md#what-goes-stale",
+            proto::text::abbreviate(&host.clients)
+        );
+    }
     Ok(Output::message("node.remove/1", text))
 }
 

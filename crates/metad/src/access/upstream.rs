@@ -11,7 +11,7 @@ use crate::rpc::internal;
 use crate::rpc::leadership::Leadership;
 use api::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
 use api::error::{detail, not_leader};
-use api::pki::{Credential, Key, Subject};
+use api::pki::{Certificate, Credential, Key, Subject};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::{MetadMember, RecordAuditRequest, RenewRequest};
@@ -53,6 +53,8 @@ pub struct Advertised {
     pub dashboard: String,
     /// The host names and IP addresses for its certificate, which the dashboard presents to browsers.
     pub hosts: Vec<String>,
+    /// The file with the certificate that the dashboard presents instead, if one is configured.
+    pub web_certificate: Option<PathBuf>,
 }
 
 /// Finds and calls the leader. Clones share their state.
@@ -83,6 +85,11 @@ pub fn issue_own(
     let expires = SystemTime::now() + lifetime;
     let certificates = roster.issue(Subject::Metad(id), &key.public_key(), &hosts, expires)?;
     api::enroll::credential(&certificates, key.clone()).map_err(internal)
+}
+
+/// Returns when the certificate in a PEM file expires. The dashboard logs a file that it cannot read.
+fn expiry_of(path: &Path) -> Option<u64> {
+    Some(Certificate::from_pem(&std::fs::read(path).ok()?).ok()?.expires_ms())
 }
 
 /// Returns the redirect in a response, if it is one.
@@ -221,8 +228,12 @@ impl Upstream {
     pub async fn renew(&self) -> Result<(), Status> {
         let credential = self.transport.tls.credential();
         let current = Some(api::enroll::certificates_of(&credential));
-        let Advertised { address, dashboard, hosts } = self.own.clone();
-        let request = RenewRequest { current, hosts, address, dashboard };
+        let Advertised { address, dashboard, hosts, web_certificate } = self.own.clone();
+        let web_certificate_expires_ms = match web_certificate {
+            Some(path) => tokio::task::spawn_blocking(move || expiry_of(&path)).await.map_err(internal)?,
+            None => None,
+        };
+        let request = RenewRequest { current, hosts, address, dashboard, web_certificate_expires_ms };
         let call = self.call(|channel| {
             let request = request.clone();
             async move { EnrollmentServiceClient::new(channel).renew(request).await }

@@ -3,6 +3,7 @@
 use crate::pki::{Error, Identity, invalid};
 use aws_lc_rs::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -40,6 +41,14 @@ pub struct Certificate {
 }
 
 impl Certificate {
+    /// Parses the first certificate of a chain in PEM encoding.
+    ///
+    /// # Errors
+    /// Fails if there is none, or if its encoding is invalid.
+    pub fn from_pem(chain: &[u8]) -> Result<Certificate, Error> {
+        Certificate::from_der(&CertificateDer::from_pem_slice(chain).map_err(invalid("certificate"))?)
+    }
+
     /// Parses a certificate in DER encoding.
     ///
     /// # Errors

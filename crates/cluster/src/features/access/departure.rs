@@ -4,6 +4,7 @@
 //! certificate until it has left the group. The command that deals with the node therefore records a [`Departure`] in
 //! the metad's row. The leader, or else its successor, then changes the group and commits `MetadRemove`.
 
+use super::NO_KEY;
 use crate::core::calls::lookup::find_node;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
@@ -49,7 +50,13 @@ impl Host {
             // A removal must not weaken a revocation that is still in progress.
             row.departure.get_or_insert(departure).is_revocation |= departure.is_revocation;
         }
-        AdminResponse::of(&v1::RemovedHost { name, node: node.map(|node| node.0), metad })
+        let users = state.access().users.iter().filter(|(_, user)| user.key != NO_KEY);
+        let mut clients = Vec::from_iter(users.map(|(name, _)| format!("user {name}")));
+        // Only the host of a metad serves the HTTP API.
+        if metad.is_some() {
+            clients.extend(state.access().api_tokens.keys().map(|name| format!("token {name}")));
+        }
+        AdminResponse::of(&v1::RemovedHost { name, node: node.map(|node| node.0), metad, clients })
     }
 }
 

@@ -65,8 +65,14 @@ impl Tables {
     pub(super) fn set_role(&mut self, name: &str, rights: &Rights) {
         let user = match self.users.get(name) {
             Some(user) if user.role == *rights => return,
-            Some(user) => User { role: rights.clone(), ..*user },
-            None => User { role: rights.clone(), key: NO_KEY, issuer: NO_KEY, expires_ms: 0 },
+            Some(user) => User { role: rights.clone(), ..user.clone() },
+            None => User {
+                role: rights.clone(),
+                key: NO_KEY,
+                issuer: NO_KEY,
+                expires_ms: 0,
+                endpoints: Vec::new(),
+            },
         };
         self.put_user(name, user);
     }

@@ -1,5 +1,6 @@
 //! The certificate authority: tokens, enrollment, renewal, users and rotation. It runs on the leader.
 
+use super::staleness;
 use crate::access::gate;
 use crate::access::roster::{Roster, stored};
 use crate::access::upstream::normalize;
@@ -48,6 +49,7 @@ struct Report {
     authorities: Vec<Vec<u8>>,
     expires_ms: u64,
     dashboard: String,
+    web_certificate_expires_ms: Option<u64>,
 }
 
 type Reports = BTreeMap<Subject, Report>;
@@ -118,6 +120,20 @@ impl Issuer {
         }
     }
 
+    /// Returns the warnings about files that are going stale, and that the cluster cannot renew.
+    pub fn health(&self, roster: &Roster) -> Vec<v1::HealthCheck> {
+        let metads = self.enrolled(roster);
+        let users = roster.access.users().iter();
+        let mut checks =
+            Vec::from_iter(users.filter_map(|(name, user)| staleness::of_addresses(name, user, &metads)));
+        let reports = locked(&self.reports);
+        checks.extend(metads.iter().filter_map(|metad| {
+            let expires_ms = reports.get(&Subject::Metad(metad.id))?.web_certificate_expires_ms?;
+            staleness::of_web_certificate(metad, expires_ms, wall_ms())
+        }));
+        checks
+    }
+
     pub async fn create_token(&self, request: v1::TokenRequest) -> Result<v1::TokenResponse, Status> {
         let ttl_ms = if request.ttl_ms == 0 { TOKEN_TTL_DEFAULT_MS } else { request.ttl_ms.min(TTL_MAX_MS) };
         let secret = Secret::generate();
@@ -141,7 +157,10 @@ impl Issuer {
         let roster = self.roster().await?;
         let certificates = roster.issue(Subject::User(name.clone()), &public_key, &[], expires)?;
         let issuer = PublicKeyId(roster.newest()?.certificate.key_id());
-        let user = User { role, key: PublicKeyId(api::pki::key_id(&public_key)), issuer, expires_ms };
+        let voters = self.enrolled(&roster).into_iter().filter(|metad| metad.voter);
+        let endpoints = voters.map(|metad| metad.address).collect();
+        let user =
+            User { role, key: PublicKeyId(api::pki::key_id(&public_key)), issuer, expires_ms, endpoints };
         self.apply(&request_id, UserCreate { name, user, replace }).await?;
         Ok(certificates)
     }
@@ -318,6 +337,7 @@ impl EnrollmentService for Issuer {
             address: request.address,
             authorities,
             expires_ms: old.expires_ms(),
+            web_certificate_expires_ms: request.web_certificate_expires_ms,
             dashboard,
         };
         locked(&self.reports).insert(peer.subject.clone(), report);

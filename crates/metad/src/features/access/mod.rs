@@ -11,6 +11,7 @@ pub mod issuer;
 pub mod login;
 pub mod revocation;
 pub mod settings;
+mod staleness;
 
 use crate::rpc::routes::Routes;
 

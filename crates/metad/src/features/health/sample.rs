@@ -67,6 +67,7 @@ impl Observer {
             Instant::now(),
             wall_ms(),
         ));
+        checks.extend(members.issuer.health(&roster));
         checks.extend(backups);
         checks.extend(crate::features::alerts::warning(members));
         if crate::access::gate::principal().project().is_some() {

@@ -36,7 +36,7 @@ async fn the_next_leader_completes_a_removal_that_its_caller_has_abandoned() {
     wait_until("the removal of the node", is_decided).await;
     wait_until("the removal of the metad", async || enrolled(&m2).await.len() == 2).await;
 
-    let expected = v1::RemovedHost { name: "m1".into(), node: Some(1), metad: Some(1) };
+    let expected = v1::RemovedHost { name: "m1".into(), node: Some(1), metad: Some(1), clients: Vec::new() };
     let is_remembered = async || {
         m2.local().remove_node(removal("m1")).await.is_ok_and(|removed| *removed.get_ref() == expected)
     };

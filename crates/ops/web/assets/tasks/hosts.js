@@ -257,9 +257,10 @@ export const removeHost = task(async (name) => {
     confirm: name,
     submit: 'Remove',
     async run() {
-      await request('DELETE', '/nodes/{node}', { node: name });
+      const { clients } = await request('DELETE', '/nodes/{node}', { node: name });
       location.hash = '#/nodes';
-      return `Removed ${name}`;
+      const note = clients.length ? `. These clients may still use its address: ${clients.join(', ')}` : '';
+      return `Removed ${name}${note}`;
     },
   };
 });

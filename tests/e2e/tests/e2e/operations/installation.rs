@@ -375,6 +375,48 @@ fn a_clone_of_a_host_never_takes_its_place_and_joins_after_a_reset() -> Result<(
 }
 
 #[test]
+#[ignore = "replaces three hosts"]
+fn clients_follow_the_replacement_of_all_hosts_or_are_named_in_time() -> Result<()> {
+    let hosts = Hosts::new(8)?;
+    hosts.init(&format!("--address {}", hosts.ip(1)))?;
+    (2..=3).try_for_each(|host| hosts.join(host, "").map(drop))?;
+    (1..=3).try_for_each(|host| hosts.add_drive(host))?;
+    hosts.wait_for(1, &[], "h1 h2 h3")?;
+    hosts.ctl(1, "volume create v --size 8MiB")?;
+    hosts.write(1)?;
+    for (user, role) in [("ann", "admin"), ("idle", "viewer"), ("k8s", "provisioner")] {
+        hosts.ctl(1, &format!("user create {user} --role {role} --output {user}"))?;
+    }
+    let list_as = |user: &str, options: &str| {
+        hosts.command(9, &format!("blockctl --config {user}/blockctl.toml volume list {options}")).outcome()
+    };
+    (4..=6).try_for_each(|host| hosts.join(host, "").and_then(|_| hosts.add_drive(host)))?;
+
+    for old in 1..=3 {
+        list_as("ann", "")?.success()?;
+        let status = hosts.ctl(4, "status")?;
+        ensure!(status.to_string().contains("CLIENT_ADDRESSES_STALE") == (old == 3), "{status}");
+        hosts.ctl(4, &format!("node drain h{old} --wait"))?;
+        hosts.systemctl(old, "stop blockd.service")?;
+        let removed = hosts.ctl(4, &format!("node remove h{old}"))?;
+        ensure!(removed.string("message")?.contains("user idle"), "{removed}");
+        hosts.systemctl(old, "stop metad.service")?;
+    }
+    hosts.wait_for(4, &["CLIENT_ADDRESSES_STALE"], "h4 h5 h6")?;
+    hosts.ctl(4, "user create k8s --replace --output k8s")?;
+
+    // The new hosts' own configuration names the old ones too.
+    (4..=6).try_for_each(|host| hosts.systemctl(host, "stop blockd.service metad.service"))?;
+    (4..=6).try_for_each(|host| hosts.systemctl(host, "start metad.service blockd.service"))?;
+    hosts.wait_for(4, &[], "h4 h5 h6")?;
+    hosts.check(4)?;
+    list_as("ann", "")?.success()?;
+    list_as("idle", "")?.error_code("E1900")?.mentions(&["--endpoint"])?;
+    list_as("idle", &format!("--endpoint {}:7400", hosts.ip(5)))?.success()?;
+    list_as("idle", "")?.success().map(drop)
+}
+
+#[test]
 fn hosts_follow_a_name_to_its_new_address() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return prerequisites::skip("needs root for a private /etc/hosts");

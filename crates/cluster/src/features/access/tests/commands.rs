@@ -54,7 +54,13 @@ fn a_token_expires_by_either_clock() {
 fn unused_tokens_are_cancelled_when_someone_loses_the_right_to_create_them() {
     let create = |name: &str, role, replace| UserCreate {
         name: name.into(),
-        user: User { role, key: PublicKeyId(1), issuer: PublicKeyId(0), expires_ms: 0 },
+        user: User {
+            role,
+            key: PublicKeyId(1),
+            issuer: PublicKeyId(0),
+            expires_ms: 0,
+            endpoints: Vec::new(),
+        },
         replace,
     };
     for (op, cancels) in [

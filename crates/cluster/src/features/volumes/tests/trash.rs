@@ -371,6 +371,7 @@ fn grants_are_suspended_in_the_trash_and_survive_a_new_certificate() {
             key: PublicKeyId(key),
             issuer: PublicKeyId(0),
             expires_ms: 0,
+            endpoints: Vec::new(),
         };
         Op::from(UserCreate { name: "u".into(), user, replace: true })
     };

@@ -214,6 +214,7 @@ fn a_backup_takes_the_place_of_the_volume_only_after_its_verification() {
         key: PublicKeyId(99),
         issuer: PublicKeyId(0),
         expires_ms: 0,
+        endpoints: Vec::new(),
     };
     fleet.submit(UserCreate { name: "u".into(), user, replace: false }).unwrap();
     fleet.submit(VolumeGrant { volume: "v".into(), user: "u".into(), read_only: true }).unwrap();
