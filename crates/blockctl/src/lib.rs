@@ -91,7 +91,7 @@ pub fn main() -> ExitCode {
     };
     match command.run(&context) {
         Ok(output) => {
-            // A closed pipe, as in `blockctl .. | head`, is not a failure.
+            // A closed pipe, as in `blockctl events | head`, is not a failure.
             let _ = std::io::stdout().write_all(output.render(context.format).as_bytes());
             ExitCode::from(output.exit)
         }

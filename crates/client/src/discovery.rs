@@ -114,7 +114,7 @@ pub fn load(path: &Path) -> Result<(Config, Tls), ControlError> {
     // metad would only close the connection, which looks like an outage.
     if credential.certificate().expires() < std::time::SystemTime::now() {
         return Err(invalid(&dir)(
-            "the certificate has expired; renew it with blockctl user create --replace",
+            "the certificate has expired; renew it with blockctl user create NAME --output DIR --replace",
         ));
     }
     Ok((config, Tls::new(credential).map_err(invalid(&dir))?))

@@ -9,12 +9,15 @@ impl From<ControlError> for Failure {
     fn from(error: ControlError) -> Failure {
         match error {
             ControlError::Refused(detail) => Failure::from(*detail),
-            ControlError::Unreachable { endpoints, cause } => {
-                Failure::new(ErrorCode::NO_LEADER, format!("cannot reach a metad leader at {endpoints}"))
-                    .cause(cause)
-                    .fix("start the metads, and check the addresses, the network and the client certificate; if the \
-                         hosts have been replaced, name a current one once with --endpoint HOST:PORT")
-            }
+            ControlError::Unreachable { endpoints, cause } => Failure::new(
+                ErrorCode::NO_LEADER,
+                format!("cannot reach a metad leader at {endpoints}"),
+            )
+            .cause(cause)
+            .fix(
+                "start the metads, and check the addresses, the network and the client certificate; if the \
+                         hosts have been replaced, name a current one once with --endpoint HOST:PORT",
+            ),
             ControlError::NoQuorum { reachable, unreachable, outcome_unknown } => {
                 let up = reachable.len();
                 let all = reachable.len() + unreachable.len();
@@ -23,7 +26,8 @@ impl From<ControlError> for Failure {
                     all / 2 + 1
                 );
                 let exit = if outcome_unknown { exit::UNKNOWN_OUTCOME } else { exit::UNREACHABLE };
-                Failure::new(ErrorCode::NO_QUORUM, message).with_exit(exit)
+                Failure::new(ErrorCode::NO_QUORUM, message)
+                    .with_exit(exit)
                     .cause(format!("reachable: {}", list(&reachable)))
                     .cause(format!("unreachable: {}", list(&unreachable)))
                     .cause(if outcome_unknown { "a requested change may still take effect" } else { "" })
@@ -39,16 +43,23 @@ impl From<ControlError> for Failure {
             }
             ControlError::NoCredential(_) => Failure::new(ErrorCode::CERTIFICATE_REQUIRED, error.to_string())
                 .cause("no configuration file was found")
-                .fix("on a host of the cluster, run `blockctl user create`, and pass its blockctl.toml to --config"),
+                .fix(
+                    "on a host of the cluster, run `blockctl user create NAME --output DIR`, and pass \
+                      its blockctl.toml to --config",
+                ),
             ControlError::NotConfigured { denied: true } => {
                 Failure::new(ErrorCode::PERMISSION_DENIED, format!("permission denied for {LOCAL_SOCKET}"))
                     .fix("run the command as root, or use --config with the files of `blockctl user create`")
             }
-            ControlError::NotConfigured { denied: false } => Failure::new(ErrorCode::NOT_CONFIGURED, error.to_string())
-                .cause("no metad is running on this host, and no configuration file was found")
-                .fix("start metad, run `blockctl cluster init` or `cluster join`, or use --config"),
-            ControlError::InvalidFile { .. } => Failure::new(ErrorCode::INVALID_CLIENT_CONFIG, error.to_string())
-                .fix("check the path and the permissions, or write new files with `blockctl user create`"),
+            ControlError::NotConfigured { denied: false } => {
+                Failure::new(ErrorCode::NOT_CONFIGURED, error.to_string())
+                    .cause("no metad is running on this host, and no configuration file was found")
+                    .fix("start metad, run `blockctl cluster init` or `cluster join`, or use --config")
+            }
+            ControlError::InvalidFile { .. } => {
+                Failure::new(ErrorCode::INVALID_CLIENT_CONFIG, error.to_string())
+                    .fix("check the path and the permissions, or write new files with `blockctl user create`")
+            }
             ControlError::InvalidEndpoint(_) => {
                 Failure::usage(error.to_string(), "use an address such as --endpoint 127.0.0.1:7400")
             }

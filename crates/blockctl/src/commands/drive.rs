@@ -405,7 +405,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
             "Unused",
             text_if(
                 drive.grown_by > 0,
-                format!("{} (blockctl drive grow adds it)", format_size(drive.grown_by)),
+                format!("{} (`blockctl drive grow` adds it)", format_size(drive.grown_by)),
             ),
         ),
         ("Replicas", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),

@@ -206,7 +206,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
     let text = if rewrapped > 0 {
         format!(
             "Wrapped {} with {wrapping_key}\nOlder exports and backups still need {}\n\
-             Before you remove an old key, run `blockctl key export` and `blockctl cluster backup` again",
+             Before you remove an old key, run `blockctl key export FILE` and `blockctl cluster backup FILE` again",
             count(rewrapped, "data key"),
             list(&replaced)
         )
@@ -285,7 +285,7 @@ pub fn read_export(path: &Path) -> Result<v1::KeyExport> {
     let keys = key_wrapping::export::read(&text).map_err(|error| {
         Failure::new(ErrorCode::INVALID_KEY_EXPORT, format!("Cannot import the keys in {name}"))
             .cause(error.to_string())
-            .fix("give a file from blockctl key export, and not the key file or a backup")
+            .fix("give a file from `blockctl key export`, and not the key file or a backup")
     })?;
     Ok(v1::KeyExport { keys: keys.len() as u64, text })
 }

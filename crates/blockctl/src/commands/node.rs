@@ -342,7 +342,8 @@ async fn readmit(context: &Context, node: String) -> Result<Output> {
         context.destructive_change(&format!("let a new host take the place of node {node}"), &node)?;
     let request = v1::ReadmitNodeRequest { node: node.clone(), request_id: request_id() };
     change.send(request, Rpc::readmit_node).await?;
-    let text = format!("Readmitted node {node}. Run `blockctl cluster join` with a new token on its host");
+    let text =
+        format!("Readmitted node {node}. Run `blockctl cluster join TOKEN` with a new token on its host");
     Ok(change.done("node.readmit/1", text))
 }
 
@@ -370,9 +371,10 @@ impl Add {
         }
         let mut output = self.token.run(context).await?;
         if std::io::stdout().is_terminal() && output.json.contains_key("token") {
-            output
-                .text
-                .insert_str(0, "Install blockd on the new host, and run there:\n\n  blockctl cluster join ");
+            output.text = format!(
+                "Install blockd on the new host, and run there:\n\n  blockctl cluster join {}",
+                output.text
+            );
         }
         Ok(output)
     }

@@ -105,7 +105,9 @@ pub async fn enroll(state: &StateDir, node: &RegisterRequest, hosts: &Hosts) -> 
             Attempt::Enrolled(credential, _) => return Ok(*credential),
             Attempt::Refused(reason) => bail!("cannot join the cluster: {reason}"),
             Attempt::Retry(reason) => reason,
-            Attempt::NoToken => format!("state_dir has no file {TOKEN_FILE}; run `blockctl cluster join`"),
+            Attempt::NoToken => {
+                format!("state_dir has no file {TOKEN_FILE}; run `blockctl cluster join TOKEN`")
+            }
         };
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             logged = Some(Instant::now());

@@ -158,7 +158,7 @@ fn reason(state: &DriveState) -> String {
         }
         DriveState::AwaitingConfirmation { refusal: Some(MetaRefusal::UnknownDrive) } => {
             "metad does not know this drive. It is not registered yet, or it was removed from the cluster. \
-             To reuse a removed drive, reformat it: blockctl drive add --force=REASON"
+             To reuse a removed drive, reformat it: blockctl drive add PATH --force=REASON"
                 .into()
         }
         DriveState::AwaitingConfirmation { refusal: Some(refusal) } => {
@@ -166,7 +166,7 @@ fn reason(state: &DriveState) -> String {
         }
         DriveState::RolledBack => {
             "the drive was restored from an image or copied, so its replicas cannot be trusted. Add a \
-             replacement drive, then run blockctl drive drain and blockctl drive remove on this one \
+             replacement drive, then run blockctl drive drain DRIVE and blockctl drive remove DRIVE on this one \
              (docs/guides/nodes-and-drives.md#replace-a-drive)"
                 .into()
         }

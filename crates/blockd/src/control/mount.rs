@@ -64,7 +64,7 @@ pub enum MountError {
     Stopping(PathBuf),
     #[error(
         "{0}: the drive was removed from the cluster and its replicas were moved. To reuse it, reformat \
-         it: blockctl drive add --force=REASON"
+         it: blockctl drive add PATH --force=REASON"
     )]
     /// The drive was removed from the cluster.
     Removed(PathBuf),

@@ -85,7 +85,7 @@ mod tests {
                 MountError::from(occupied),
                 ErrorCode::DRIVE_NOT_EMPTY,
                 8,
-                "Nothing was changed. To overwrite it: blockctl drive add --force=REASON",
+                "Nothing was changed. To overwrite it: blockctl drive add PATH --force=REASON",
             ),
             (not_found.into(), ErrorCode::DRIVE_NOT_FOUND, 3, "check the path"),
             (

@@ -97,7 +97,10 @@ fn objection(
         Some((reason, choose))
     } else if is_file || device.signature == Some(BLOCKD) {
         // A failed drive may hold the last copy of a volume.
-        Some((reason, "to overwrite it, run blockctl drive add --force=REASON on its host, without --node"))
+        Some((
+            reason,
+            "to overwrite it, run blockctl drive add PATH --force=REASON on its host, without --node",
+        ))
     } else {
         request.force.is_empty().then_some((reason, "to overwrite it, add --force=REASON"))
     }

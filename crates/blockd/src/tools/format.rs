@@ -43,8 +43,8 @@ pub enum FormatError {
     Occupied { path: PathBuf, contents: String, tool: Tool },
     /// The device has a user, or may have one. Force does not override this, because the user would overwrite the drive.
     #[error(
-        "{path}: is {usage}. Nothing was changed, and --force does not override this. Choose a device that blockctl \
-         drive list --available offers"
+        "{path}: is {usage}. Nothing was changed, and --force does not override this. Choose a device that `blockctl \
+         drive list --available` offers"
     )]
     Used { path: PathBuf, usage: String },
     /// No layout fits a drive of this size.
@@ -77,7 +77,7 @@ pub enum Tool {
 impl Tool {
     const fn force(self) -> &'static str {
         match self {
-            Tool::Blockctl => "blockctl drive add --force=REASON",
+            Tool::Blockctl => "blockctl drive add PATH --force=REASON",
             Tool::BlockdFormat => "blockd format --force",
         }
     }
@@ -258,7 +258,7 @@ pub fn remedy(failure: &Failure) -> &'static str {
     match failure {
         Failure::Foreign(_) => {
             "Nothing was changed. Check that the path names the intended disk. To adopt a drive from another \
-             node of this cluster: blockctl drive add --no-format"
+             node of this cluster: blockctl drive add --no-format PATH"
         }
         Failure::NoSuperblock => {
             "Nothing was changed. Check that the path names the intended disk, because device names can \
@@ -268,14 +268,14 @@ pub fn remedy(failure: &Failure) -> &'static str {
         Failure::UnsupportedVersion(_) => {
             "Nothing was changed. Only the build that wrote the drive can read it. Back up or export its volumes \
              with that build, and restore them with this one: see \"Move to a new cluster\" in \
-             docs/guides/upgrade.md. To erase the drive: blockctl drive add --force=REASON"
+             docs/guides/upgrade.md. To erase the drive: blockctl drive add PATH --force=REASON"
         }
         Failure::DuplicateId => {
             "The drive that was mounted first keeps serving. Remove the copy, or reformat it: blockctl \
-             drive add --force=REASON"
+             drive add PATH --force=REASON"
         }
         Failure::Removed => {
-            "Remove the drive from the machine and from blockd.toml, or reformat it: blockctl drive add \
+            "Remove the drive from the machine and from blockd.toml, or reformat it: blockctl drive add PATH \
              --force=REASON"
         }
         Failure::UnknownFeatures(_) => {
@@ -287,10 +287,10 @@ pub fn remedy(failure: &Failure) -> &'static str {
         }
         Failure::JournalLost | Failure::TableLost(_) | Failure::ChecksumsLost(_) | Failure::Inconsistent => {
             "Its data cannot be trusted and must come from the other replicas. Replace the drive, or \
-             reformat it: blockctl drive add --force=REASON"
+             reformat it: blockctl drive add PATH --force=REASON"
         }
         Failure::Io { .. } | Failure::Flush { .. } | Failure::Hung { .. } => {
-            "Check the kernel log. If the device works again, run blockctl drive add --no-format; \
+            "Check the kernel log. If the device works again, run blockctl drive add --no-format PATH; \
              otherwise replace it"
         }
     }
@@ -472,7 +472,7 @@ mod tests {
         drop(drive);
         let again = format(&path, &options()).unwrap_err().to_string();
         assert!(
-            again.contains("To overwrite it: blockctl drive add --force=REASON")
+            again.contains("To overwrite it: blockctl drive add PATH --force=REASON")
                 && again.contains("contains a blockd drive")
                 && again.contains("of node n3 in cluster 0"),
             "{again}"

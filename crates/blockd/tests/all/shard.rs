@@ -282,7 +282,7 @@ fn list_and_info_open_nothing_and_refusals_give_a_reason() {
         "{message}"
     );
     assert!(
-        message.contains("Disconnect its clients there, or run `blockctl volume migrate`")
+        message.contains("Disconnect its clients there, or run `blockctl volume migrate VOLUME --to NODE`")
             && !message.contains("--force")
     );
     let (_g, event) = Guest::connect(&shard.socket, "none", Goal::Go);

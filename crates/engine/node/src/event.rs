@@ -268,13 +268,13 @@ pub enum ExportError {
     NoSuchSnapshot,
     /// The volume is being created or deleted.
     #[error(
-        "it is being created or deleted. Run `blockctl volume wait --state ready` to wait for a new volume"
+        "it is being created or deleted. Run `blockctl volume wait VOLUME --state ready` to wait for a new volume"
     )]
     NotReady,
     /// A guest on another node has the volume's session.
     #[error(
         "it is attached on node {holder} (epoch {epoch}). Disconnect its clients there, or run \
-         `blockctl volume migrate` to move it to this node"
+         `blockctl volume migrate VOLUME --to NODE` to move it to this node"
     )]
     AttachedElsewhere {
         /// The name of that node.

@@ -40,7 +40,7 @@ pub fn write(keys: impl IntoIterator<Item = (WrappedKey, Vec<String>)>) -> Strin
 /// Fails if it is not a complete export of a known version. The error does not quote the text, which may be a key file
 /// that was given by mistake.
 pub fn read(text: &str) -> Result<Vec<WrappedKey>, Error> {
-    let invalid = || Error("it is not a complete file from blockctl key export".into());
+    let invalid = || Error("it is not a complete file from `blockctl key export`".into());
     let export = serde_json::from_str::<Export>(text).ok().filter(|export| export.schema == SCHEMA);
     let key = |Record { id, wrapping_key, ciphertext, .. }| {
         Ok(WrappedKey { id: id.parse().map_err(|_| invalid())?, wrapping_key, ciphertext })

@@ -48,7 +48,7 @@ async fn apply_config(
 ) -> Result<v1::ConfigChanges, Status> {
     if request.file.len() > apply::FILE_MAX {
         let failure = Failure::new(ErrorCode::INVALID_APPLY_FILE, "the file is larger than 1 MiB");
-        return Err(refusal(failure.fix("split the file, or use blockctl apply")));
+        return Err(refusal(failure.fix("split the file, or use blockctl apply --file FILE")));
     }
     request.dry_run |= dry_run::current().is_some();
     let limit = if request.dry_run { &READERS } else { &WRITERS };

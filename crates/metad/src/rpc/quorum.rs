@@ -71,7 +71,7 @@ pub fn assess(
         let text = format!(
             "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metads needed to survive the loss of one"
         );
-        let action = "add hosts or a witness: blockctl node add, then blockctl cluster join on each";
+        let action = "add hosts or a witness: blockctl node add, then blockctl cluster join TOKEN on each";
         checks.push(v1::HealthCheck::warning(health_codes::METAD_FEW, text, action));
     }
     let survives = |config: &BTreeSet<MetadId>| {

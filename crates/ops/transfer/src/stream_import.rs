@@ -277,7 +277,7 @@ impl Import<'_> {
         } else if self.copies != 0 && self.copies != volume.copies {
             Err(self
                 .mismatch(format!("it has copies={}", volume.copies))
-                .fix("omit --copies, or change them with blockctl volume set"))
+                .fix("omit --copies, or change them with blockctl volume set VOLUME copies=N"))
         } else if snapshots.iter().any(|snapshot| SnapshotName::of(snapshot).snapshot == to.name) {
             let cause = format!("it already has a different snapshot named {}", to.name);
             Err(self.mismatch(cause).fix(format!("blockctl snapshot rename {name}@{} NEW_NAME", to.name)))

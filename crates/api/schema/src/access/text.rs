@@ -146,7 +146,7 @@ errors::refusals! {
         BadInvitation => INVALID_INVITATION {
             message: "The invitation is not valid",
             cause: "it has been used or replaced, has expired, or its creator is no longer an administrator",
-            fix: "log in with your password, or get another link with blockctl user invite",
+            fix: "log in with your password, or get another link with blockctl user invite NAME",
         }
         /// An invitation would remove a password.
         HasPassword { name: String } => NAME_IN_USE {

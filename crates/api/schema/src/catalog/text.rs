@@ -111,7 +111,7 @@ errors::refusals! {
                 users.join(", "),
                 if *more > 0 { format!(" and {more} more") } else { String::new() }
             ),
-            fix: "change or delete those first; blockctl volume purge erases a volume in the trash",
+            fix: "change or delete those first; to erase a volume in the trash: blockctl volume purge VOLUME",
         }
         /// The volume would exceed the `max_volume_size` that `source` sets.
         TooLarge { name: String, size: u64, limit: u64, source: Source } => VOLUME_TOO_LARGE {
@@ -160,10 +160,12 @@ errors::refusals! {
 
 /// Returns the command that changes a limit at its source.
 fn raise(source: &Source, property: Property) -> String {
-    format!(
-        "ask an administrator to run blockctl {} {property}=...",
-        source.to_string().replacen(' ', " set ", 1)
-    )
+    let command = match source {
+        Source::Class(name) => format!("blockctl class set {name} {property}=..."),
+        Source::Project(name) => format!("blockctl project set {name} {property}=..."),
+        Source::Default | Source::Local => format!("blockctl volume set VOLUME {property}=..."),
+    };
+    format!("ask an administrator to run {command}")
 }
 
 impl CatalogRefusal {

@@ -185,7 +185,7 @@ properties! {
         syntax: Syntax::Name,
         values: "a name, or none",
         inheritance: Inheritance::AtCreation,
-        change: Change::Other("use blockctl snapshot policy attach and blockctl snapshot policy detach"),
+        change: Change::Other("use `blockctl snapshot policy attach` and `detach`"),
     }
     /// The time until the volume moves to the trash, counting from when the value is set.
     ExpiresAfter = "expires_after" {

@@ -43,7 +43,7 @@ errors::refusals! {
         SourceEncrypted { name: String } => ENCRYPTION_REQUIRED {
             message: format!("Volume {name} must be encrypted"),
             cause: "it is a clone of an encrypted volume",
-            fix: "leave out encryption=off, or copy the data with blockctl volume export and import",
+            fix: "leave out encryption=off, or copy the data with `blockctl volume export` and `import`",
         }
         /// The project cannot require encryption, because it has these unencrypted volumes.
         Unencrypted { project: String, volumes: String } => ENCRYPTION_REQUIRED {

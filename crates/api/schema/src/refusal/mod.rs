@@ -152,6 +152,7 @@ errors::refusals! {
             fix: match noun {
                 ObjectKind::Trashed => "blockctl volume list --trash".into(),
                 ObjectKind::Found => "blockctl drive list --orphans".into(),
+                ObjectKind::Policy => "blockctl snapshot policy list".into(),
                 _ => format!("blockctl {} list", noun.as_str()),
             },
         }
@@ -159,14 +160,17 @@ errors::refusals! {
         Exists { noun: ObjectKind, name: String } => NAME_IN_USE {
             message: format!("A {} named {name} already exists", noun.as_str()),
             cause: "names must be unique",
-            fix: format!("blockctl {} show {name}", noun.as_str()),
+            fix: match noun {
+                ObjectKind::Policy => format!("blockctl snapshot policy show {name}"),
+                _ => format!("blockctl {} show {name}", noun.as_str()),
+            },
         }
         // Nodes and drives.
         /// The node or drive cannot be removed because it stores replicas.
         HoldsReplicas { noun: ObjectKind, name: String, replicas: u64 } => HOLDS_REPLICAS {
             message: format!("Cannot remove {} {name}: it holds {}", noun.as_str(), counted(replicas, "replica")),
             cause: "removing it would reduce redundancy; a volume's last in-sync replicas can only be given up \
-                    with blockctl recovery accept-stale",
+                    with blockctl recovery accept-stale VOLUME",
             fix: format!("blockctl {} drain {name}", noun.as_str()),
         }
         /// The drive must be drained before it is removed.
@@ -185,7 +189,7 @@ errors::refusals! {
         NodeUp { name: String } => NODE_RUNNING {
             message: format!("Cannot remove node {name}: it is up"),
             cause: "a running node would keep serving after its removal",
-            fix: "stop blockd on the node, or lock it out with blockctl node revoke, and remove it once it is \
+            fix: "stop blockd on the node, or lock it out with blockctl node revoke NODE, and remove it once it is \
                   down",
         }
         /// The drive is already registered on another node.
@@ -198,14 +202,14 @@ errors::refusals! {
         DriveRemoved { drive: DriveId } => DRIVE_REMOVED {
             message: format!("Drive {drive} was removed from the cluster"),
             cause: "its replicas were moved to other drives",
-            fix: "reformat it: blockctl drive add --force=REASON",
+            fix: "reformat it: blockctl drive add PATH --force=REASON",
         }
         /// The drive was restored from an image or copied.
         RolledBackDrive { drive: DriveId } => DRIVE_ROLLED_BACK {
             message: format!("Drive {drive} was restored from an image or copied"),
             cause: "its mount history lacks the last mount that metad recorded, so its replicas cannot be \
                     trusted",
-            fix: format!("blockctl drive add PATH, drive drain {drive}, then drive remove {drive}"),
+            fix: format!("blockctl drive add PATH, blockctl drive drain {drive}, then blockctl drive remove {drive}"),
         }
         // Volumes.
         /// The volume cannot be deleted without force because a guest is attached.
@@ -244,7 +248,7 @@ errors::refusals! {
                 counted(nodes, "node")
             ),
             fix: match have {
-                0 => "add nodes and drives: blockctl drive add".into(),
+                0 => "add nodes and drives: blockctl drive add PATH".into(),
                 n => format!("add nodes, or ask for fewer copies: at most {n}"),
             },
         }
@@ -447,7 +451,7 @@ errors::refusals! {
             message: format!("Volume {name} has no data loss to accept"),
             cause: "no chunk is blocked waiting for an offline replica after a power failure",
             fix: format!(
-                "blockctl volume show {name}; if all in-sync replicas are lost, see recovery accept-stale"
+                "blockctl volume show {name}; if all in-sync replicas are lost, see blockctl recovery accept-stale"
             ),
         }
         /// The volume has no migration permit to withdraw.
@@ -493,7 +497,8 @@ errors::refusals! {
             fix: match stale_on {
                 Some(node) => format!("start node {node}"),
                 None => {
-                    "copy the remaining data with blockctl recovery salvage, then delete the volume".into()
+                    "copy the remaining data with blockctl recovery salvage VOLUME FILE --drives PATH, then \
+                     delete the volume".into()
                 }
             },
         }

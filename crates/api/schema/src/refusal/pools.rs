@@ -18,13 +18,13 @@ errors::refusals! {
         PoolExists { pool: String } => NAME_IN_USE {
             message: format!("A pool named {pool} already exists"),
             cause: "names must be unique",
-            fix: "to add drives to it: blockctl drive set --pool",
+            fix: format!("to add drives to it: blockctl drive set --pool {pool} DRIVE..."),
         }
         /// The cluster has reached the limit on pools.
         TooManyPools { max: u64 } => TOO_MANY_POOLS {
             message: format!("The cluster already has {max} pools"),
             cause: "the number of pools is limited",
-            fix: "blockctl pool delete",
+            fix: "delete one that is not in use: blockctl pool list",
         }
         /// The pool cannot be deleted because these objects belong to it or name it.
         PoolInUse { pool: String, users: Vec<String> } => POOL_IN_USE {

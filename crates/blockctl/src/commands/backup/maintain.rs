@@ -58,7 +58,8 @@ impl Verify {
         let Some(accepted) = change.send(request, Rpc::verify_backups).await? else {
             return Ok(change.preview());
         };
-        let unreadable = || Failure::usage("cannot read the result", "use blockctl of the cluster's release");
+        let unreadable =
+            || Failure::usage("cannot read the result", "use the blockctl from the cluster's release");
         let [id] = accepted.jobs[..] else { return Err(unreadable()) };
         let ended = job::succeed(change.control(), id).await?;
         Ok(report(&ended.result::<Verification>().ok_or_else(unreadable)?))

@@ -170,7 +170,7 @@ impl BackupFile {
         let version = version.ok_or_else(|| invalid("it does not start with a backup header"))?;
         if version != u64::from(FORMAT_VERSION) {
             return Err(invalid(&format!(
-                "it has format {version}, but this blockctl supports {FORMAT_VERSION}"
+                "it has format {version}, but this release supports {FORMAT_VERSION}"
             )));
         }
         let header = serde_json::from_slice(&line).map_err(|error| invalid(&error.to_string()))?;
@@ -237,8 +237,7 @@ impl Restore {
         let change = context.local_change(&action)?;
         let restored =
             change.send_local(&socket, RESTORE_TIMEOUT, backup.into_stream(), LocalRpc::restore).await?;
-        let next =
-            "On each other host, empty metad's state_dir and run `blockctl cluster join` with a new token.";
+        let next = "On each other host, empty metad's state_dir and run `blockctl cluster join TOKEN` with a new token.";
         Ok(restored.map_or_else(|| change.preview(), |restored| report(&restored, next)))
     }
 }
@@ -289,7 +288,7 @@ impl RecoverFromDrives {
         let request = v1::RecoverRequest { cluster: self.cluster.to_vec(), name, host_name };
         let restored =
             change.send_local(&socket, RESTORE_TIMEOUT, request, LocalRpc::recover_from_drives).await?;
-        let next = "The certificate authority is new. On every host, including this one, run `blockctl cluster join` \
+        let next = "The certificate authority is new. On every host, including this one, run `blockctl cluster join TOKEN` \
                     with a new token.";
         let Some(restored) = restored else { return Ok(change.preview()) };
         let Some(export) = export else { return Ok(report(&restored, next)) };
@@ -297,7 +296,7 @@ impl RecoverFromDrives {
         let imported = control.call(export, Rpc::import_keys).await.map_err(|error| {
             Failure::from(error)
                 .cause("the cluster was recovered without its keys, so do not repeat this command")
-                .fix(format!("correct that, and run `blockctl key import`. {next}"))
+                .fix(format!("correct that, and run `blockctl key import FILE`. {next}"))
         })?;
         let mut output = report(&restored, &format!("{}\n{next}", key::imported_text(imported)));
         output.json.insert("keys".into(), imported.keys.into());
@@ -376,6 +375,6 @@ mod tests {
             );
         }
         let newer = header.replace("\"blockd_backup\":1", "\"blockd_backup\":2") + "\n";
-        assert!(verify(newer.as_bytes()).err().unwrap().cause.contains("this blockctl supports"));
+        assert!(verify(newer.as_bytes()).err().unwrap().cause.contains("this release supports"));
     }
 }

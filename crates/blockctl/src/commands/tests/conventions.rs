@@ -4,7 +4,6 @@ use super::reference::all_commands;
 use crate::commands::{Cli, help};
 use clap::{Arg, Command, CommandFactory};
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 
 const CONVENTIONS: &str = include_str!("../../../../../docs/reference/conventions.md");
 
@@ -102,58 +101,4 @@ fn no_command_or_option_has_a_hidden_name() {
             assert!(!arg.is_hide_set() && arg.get_all_aliases().is_none(), "`{name}`: {arg}");
         }
     }
-}
-
-fn files(path: PathBuf) -> Vec<PathBuf> {
-    match path.read_dir() {
-        Ok(entries) => entries.flat_map(|entry| files(entry.unwrap().path())).collect(),
-        Err(_) => vec![path],
-    }
-}
-
-/// Returns the first command or option in `args` that does not exist. Values may be placeholders, so clap cannot
-/// parse the line.
-fn unknown_word<'a>(mut command: &Command, args: &'a str) -> Option<&'a str> {
-    let args = args.trim_end_matches("-->");
-    let mut words = args.split(['`', '|', '#', ';', '&', '(', ')']).next()?.split_whitespace();
-    while let Some(word) = words.next() {
-        if let Some(name) = word.split('=').next()?.strip_prefix("--") {
-            let Some(arg) = option(command, name) else { return Some(word) };
-            if command.has_subcommands() && arg.get_action().takes_values() && !word.contains('=') {
-                words.next();
-            }
-        } else if let Some(child) = command.find_subcommand(word) {
-            command = child;
-        } else if command.has_subcommands() && command.get_positionals().next().is_none() {
-            // A placeholder such as COMMAND ends the check.
-            return word.starts_with(char::is_lowercase).then_some(word);
-        }
-    }
-    None
-}
-
-#[test]
-fn the_commands_and_options_in_the_guides_exist() {
-    let mut blockctl = Cli::command();
-    blockctl.build();
-    assert_eq!(unknown_word(&blockctl, "--dir d volume make a"), Some("make"));
-    assert_eq!(unknown_word(&blockctl, "volume create a --size SIZE --thick"), Some("--thick"));
-
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut unknown = Vec::new();
-    for path in ["README.md", "docs/guides"].into_iter().flat_map(|dir| files(root.join(dir))) {
-        let mut in_block = false;
-        for line in std::fs::read_to_string(&path).unwrap().replace("\\\n", "").lines() {
-            in_block ^= line.trim_start().starts_with("```");
-            for (start, program) in line.match_indices("blockctl ") {
-                let before = line[..start].trim();
-                if (in_block && before.is_empty() || before.ends_with(['`', '$', '#', '|', '(']))
-                    && let Some(word) = unknown_word(&blockctl, &line[start + program.len()..])
-                {
-                    unknown.push(format!("{}: `{word}` in: {line}", path.display()));
-                }
-            }
-        }
-    }
-    assert!(unknown.is_empty(), "blockctl lacks these commands or options:\n{}", unknown.join("\n"));
 }

@@ -1,5 +1,6 @@
 //! Tests of the command line as a whole.
 
+mod advice;
 mod conventions;
 mod reference;
 

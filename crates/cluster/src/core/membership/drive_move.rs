@@ -204,7 +204,7 @@ impl Core {
             let message = format!("The device is an outdated copy of drive {drive}");
             let failure = Failure::new(ErrorCode::DRIVE_ON_OTHER_NODE, message)
                 .cause("the drive was mounted again after the copy was made")
-                .fix("add the original drive, or read the copy with blockctl recovery salvage");
+                .fix("add the original drive, or read the copy with blockctl recovery salvage --drives PATH");
             return Err(failure.into());
         }
         if node == to {

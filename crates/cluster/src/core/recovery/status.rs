@@ -57,7 +57,9 @@ pub(crate) fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Faul
         }
         blocker => {
             let action = match blocker {
-                Some(Blocker::RolledBack) => "see blockctl drive list --orphans and blockctl recovery adopt",
+                Some(Blocker::RolledBack) => {
+                    "see blockctl drive list --orphans and blockctl recovery adopt ID"
+                }
                 Some(Blocker::Pending) => "wait a few seconds",
                 _ => "start any nodes that are down, and see blockctl drive list --orphans",
             };

@@ -46,7 +46,7 @@ fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
     if pending + works.len() > PENDING_MAX && cx.require(DIRECT_BACKUPS).is_err() {
         return Err(invalid(
             format!("a project can have at most {PENDING_MAX} unfinished backups and restores"),
-            "wait for some, or cancel them with blockctl job cancel",
+            "wait for some, or cancel them with blockctl job cancel JOB",
         ));
     }
     Ok(Plan::new(cx).start(works))
@@ -173,7 +173,7 @@ pub fn plan_restore<'a>(
                 .with_exit(exit::CONFLICT);
         return Err(failure
             .cause("a restore never overwrites a volume")
-            .fix("restore under another name, or replace its contents with blockctl volume recover")
+            .fix("restore under another name, or replace its contents with blockctl volume recover VOLUME")
             .into());
     }
     projects::check_new_name(cx.state, &volume)?;

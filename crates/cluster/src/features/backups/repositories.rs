@@ -217,7 +217,7 @@ fn metadata_key(cx: &BackupContext) -> Result<MetadataKey> {
     let missing = || {
         Failure::new(ErrorCode::NOT_FOUND, "the cluster has no metadata key yet")
             .cause("it gets one with its first repository")
-            .fix("add a repository: blockctl repository add")
+            .fix("add a repository: blockctl repository add NAME URL")
     };
     Ok(cx.tables.value::<MetadataKey>("").ok_or_else(missing)?)
 }

@@ -39,7 +39,7 @@ fn is_left_behind(cx: &BackupContext, volume: &v1::VolumeSummary) -> bool {
 pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review> {
     let mut items = Vec::new();
     let mut add = |object: String, effect: &str, command: String| {
-        items.push(v1::ReviewItem { object, effect: effect.into(), command: format!("blockctl {command}") });
+        items.push(v1::ReviewItem { object, effect: effect.into(), command });
     };
     let when = |uptime_ms: u64| match uptime_ms.saturating_sub(cx.state.uptime_ms()) / 60_000 {
         0 => "at once".into(),
@@ -47,7 +47,7 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
     };
     for (id, trashed) in cx.state.trash() {
         let effect = format!("is erased from the trash {}", when(trashed.until_uptime_ms));
-        add(format!("volume {}", trashed.volume.name), &effect, format!("volume undelete @{id}"));
+        add(format!("volume {}", trashed.volume.name), &effect, format!("blockctl volume undelete @{id}"));
     }
     for (name, deadline) in
         projects::expiries(cx.state).filter_map(|(id, at)| Some((&cx.state.volumes().get(&id)?.name, at)))
@@ -55,14 +55,14 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
         add(
             format!("volume {name}"),
             &format!("expires {}", when(deadline)),
-            format!("volume set {name} expires=never"),
+            format!("blockctl volume set {name} expires=never"),
         );
     }
     for v1::VolumeSummary { name, .. } in cx.volumes().iter().filter(|volume| is_left_behind(cx, volume)) {
         add(
             format!("volume {name}"),
             "stays on hold, because it may be incomplete",
-            format!("recovery resume --release {name}"),
+            format!("blockctl recovery resume --release {name}"),
         );
     }
     for (name, &id) in &cx.state.index().volume_names {
@@ -71,23 +71,31 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
             0 => "is dropped".to_owned(),
             window_ms => format!("expires after {}", format_ms(window_ms)),
         };
-        add(format!("rewind history of {name}"), &effect, format!("volume set {name} rewind=DURATION"));
+        add(
+            format!("rewind history of {name}"),
+            &effect,
+            format!("blockctl volume set {name} rewind=DURATION"),
+        );
     }
     for name in snapshots::policies(cx.state).values().map(|policy| &policy.name) {
         add(
             format!("snapshot policy {name}"),
             "deletes old snapshots",
-            format!("snapshot policy show {name}"),
+            format!("blockctl snapshot policy show {name}"),
         );
     }
     for (name, _) in cx.tables.named::<BackupPolicy>() {
-        add(format!("backup policy {name}"), "deletes old backups", format!("backup policy show {name}"));
+        add(
+            format!("backup policy {name}"),
+            "deletes old backups",
+            format!("blockctl backup policy show {name}"),
+        );
     }
     for (name, rule) in cx.tables.named::<Rule>().filter(|(_, rule)| rule.spec.enabled) {
         add(
             format!("lifecycle rule {name}"),
             &rule.spec.describe(),
-            format!("lifecycle rule disable {name}"),
+            format!("blockctl lifecycle rule disable {name}"),
         );
     }
     let standbys = cx.tables.named::<Standby>().map(|(name, _)| name);
@@ -97,7 +105,7 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
         add(
             format!("standby {name}"),
             "is overwritten by each new backup",
-            format!("standby remove '{name}'"),
+            format!("blockctl standby remove '{name}'"),
         );
     }
     review_access(cx, add);
@@ -107,17 +115,25 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
 /// A user, a provider or a token that was removed after the backup is valid again.
 fn review_access(cx: &BackupContext, mut add: impl FnMut(String, &str, String)) {
     for name in cx.state.access().users().keys() {
-        add(format!("user {name}"), "has access, even during the pause", format!("user delete {name}"));
+        add(
+            format!("user {name}"),
+            "has access, even during the pause",
+            format!("blockctl user delete {name}"),
+        );
     }
     if let Some(provider) = &cx.state.access().site().provider {
         add(
             format!("provider {}", provider.issuer),
             "admits users, even during the pause",
-            "dashboard set --no-oidc".to_owned(),
+            "blockctl dashboard set --no-oidc".to_owned(),
         );
     }
     for name in cx.state.access().api_tokens().keys() {
-        add(format!("token {name}"), "has access, even during the pause", format!("token revoke {name}"));
+        add(
+            format!("token {name}"),
+            "has access, even during the pause",
+            format!("blockctl token revoke {name}"),
+        );
     }
 }
 

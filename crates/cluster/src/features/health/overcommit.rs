@@ -31,7 +31,11 @@ pub(super) fn capacity_check(
     let warning = |code: &str, text: String, action: &str| Some(HealthCheck::warning(code, text, action));
     if state.drives().is_empty() {
         let text = "The cluster has no drives, so it cannot store volumes".to_owned();
-        return warning(health_codes::CLUSTER_NO_DRIVES, text, "run blockctl drive add on each storage node");
+        return warning(
+            health_codes::CLUSTER_NO_DRIVES,
+            text,
+            "run blockctl drive add PATH on each storage node",
+        );
     }
     let provisioned = sizes.sum;
     // One huge thin volume is a common way to avoid resizing, and no danger while the cluster is mostly empty.

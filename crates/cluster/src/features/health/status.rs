@@ -330,8 +330,8 @@ fn drive_checks(
         let check = if drive.rolled_back {
             let text = format!("{name} was restored from an image or copied");
             let action = format!(
-                "the drive is not in use; add a replacement with blockctl drive add, then run \
-                 drive drain {whole} and drive remove {whole}"
+                "the drive is not in use; add a replacement with blockctl drive add PATH, then run \
+                 blockctl drive drain {whole} and blockctl drive remove {whole}"
             );
             let check = HealthCheck::warning(health_codes::DRIVE_ROLLED_BACK, text, action);
             HealthCheck { health: Health::Err.into(), since_ms: drive.down, ..check }
@@ -341,7 +341,8 @@ fn drive_checks(
             let rebuild = format!("its replicas are rebuilt on other drives{when}");
             let room =
                 core.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect(), placements);
-            let action = room.describe(rebuild.clone(), "replace the drive (blockctl drive replace)");
+            let action =
+                room.describe(rebuild.clone(), "replace the drive (blockctl drive replace DRIVE PATH)");
             let check = HealthCheck::warning(health_codes::DRIVE_DOWN, text, action);
             HealthCheck { since_ms: drive.down, plan: room.correct(rebuild), ..check }
         } else if core.is_unserved(state, *id) {
@@ -438,7 +439,7 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
         let unreported = state.unreported_drives().len();
         let text = format!("{} frozen after a metadata restore", counted(state.frozen().len(), "volume"));
         let action = match unreported {
-            0 => "see blockctl volume list and blockctl volume show".to_owned(),
+            0 => "see blockctl volume list and blockctl volume show VOLUME".to_owned(),
             n => format!("start the nodes whose drives have not reported their replicas ({n} missing)"),
         };
         add(Health::Err, health_codes::VOLUME_FROZEN, text, action);

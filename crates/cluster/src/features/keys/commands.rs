@@ -122,7 +122,7 @@ pub fn missing_keys_check(state: &MetaState) -> Option<HealthCheck> {
         code: health_codes::KEY_MISSING.into(),
         text: format!("A key is missing for {}: {}", counted(names.len(), "volume"), abbreviate(&names)),
         since_ms: state.recovery().map(|recovery| recovery.restored_ms),
-        action: "they cannot be attached until you run blockctl key import with an export of their keys"
+        action: "they cannot be attached until you run blockctl key import FILE with an export of their keys"
             .into(),
         ..Default::default()
     })

@@ -49,7 +49,7 @@ pub(super) fn check_media(
     Err(Failure::new(ErrorCode::SLOW_MEDIA, format!("Volume {name} would be stored on hard disks"))
         .cause(format!("it asks for media={media} ({source}), but pool {pool} has hard disks"))
         .fix(
-            "give the fast drives a pool of their own, correct their type with blockctl drive set --media, \
+            "give the fast drives a pool of their own, correct their type with blockctl drive set --media ssd DRIVE, \
              or accept hard disks with --set media=none",
         )
         .into())

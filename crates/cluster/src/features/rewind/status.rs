@@ -71,6 +71,6 @@ pub(super) fn history_checks(view: &View, checks: &mut Vec<HealthCheck>) {
         health_codes::REWIND_INTERRUPTED,
         recorder.volumes().filter(|id| recorder.missed_minutes(state, *id) > MISSED_MAX).collect(),
         "is not being recorded",
-        "blockctl volume show gives the reason",
+        "blockctl volume show VOLUME gives the reason",
     );
 }

@@ -293,9 +293,11 @@ fn revoked(subject: &Subject, roster: &Roster) -> Status {
         Subject::Metad(_) => {
             [&message, "the metad was removed from the cluster", "run blockctl node reset and join again"]
         }
-        Subject::User(_) => {
-            [&message, "the user was deleted or has a newer certificate", "blockctl user create --replace"]
-        }
+        Subject::User(_) => [
+            &message,
+            "the user was deleted or has a newer certificate",
+            "blockctl user create NAME --output DIR --replace",
+        ],
     };
     refuse(ErrorCode::CERTIFICATE_REVOKED, text)
 }

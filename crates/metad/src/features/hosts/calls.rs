@@ -89,7 +89,7 @@ async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft,
         (JobKind::Reboot, Some(node)) => reboot(metad, node, &facts).await,
         (JobKind::Shutdown, Some(_)) => shutdown(metad, &nodes, &facts).await,
         (_, Some(_)) => drill(metad, &nodes, &facts).await,
-        (_, None) => Err(not_now("the cluster has no nodes", "", "blockctl cluster join")),
+        (_, None) => Err(not_now("the cluster has no nodes", "", "blockctl node add")),
     }?;
     procedure.progress.record_hosts(&facts);
     Ok((procedure, effects))

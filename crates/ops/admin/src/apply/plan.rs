@@ -294,7 +294,7 @@ fn find_drive<'a>(state: &'a State, reference: &Text) -> Result<&'a v1::Drive, P
         [] => {
             let error = Failure::new(ErrorCode::NOT_FOUND, format!("No such drive: {reference}"))
                 .cause("a drive is written as NODE:PATH or as its full ID, and must belong to the cluster")
-                .fix("blockctl drive list; to add the drive, run `blockctl drive add` on its node");
+                .fix("blockctl drive list; to add the drive, run `blockctl drive add PATH` on its node");
             Err(Problem::new(reference.line, error))
         }
         _ => {

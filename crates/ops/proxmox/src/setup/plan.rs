@@ -207,7 +207,7 @@ impl Plan {
         cluster: &Cluster,
     ) -> Result<bool> {
         let fix =
-            "choose among the unused disks that --dry-run lists, or use blockctl drive add on that node";
+            "choose among the unused disks that --dry-run lists, or use blockctl drive add PATH on that node";
         let mut unmatched = BTreeSet::from_iter(options.drive.iter().map(String::as_str));
         let mut with_drives = BTreeSet::from_iter(cluster.with_drives.iter().map(SocketAddr::ip));
         for Member { host, storage, .. } in members {

@@ -369,7 +369,7 @@ impl Procedure {
                 }
                 let message = format!("cannot delete the scratch volume {}", self.scratch());
                 let failure =
-                    surprise(message).cause(&facts.error).fix("delete it with blockctl volume delete");
+                    surprise(message).cause(&facts.error).fix("delete it with blockctl volume delete VOLUME");
                 self.progress.report.push(failure.summary());
                 self.job.failure.get_or_insert(failure.into());
                 self.enter(Stage::Ended)

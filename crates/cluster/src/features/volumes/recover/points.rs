@@ -95,7 +95,7 @@ pub(super) fn collect<'a>(
     }
     if let Some(repository) = repository_of_predecessor(cx, name) {
         listed.findings.push(format!(
-            "An earlier volume with this name has backups, which only blockctl backup restore can restore. \
+            "An earlier volume with this name has backups, which only `blockctl backup restore` can restore. \
              To see them, run: blockctl backup list {name} --repository {repository}"
         ));
     }

@@ -295,7 +295,7 @@ sub on_update_hook_full($class, $storeid, $scfg, $changes, $deleted = undef, @) 
 sub activate_storage($class, $storeid, @) {
     # This precedes every status(), so it must not wait for the cluster.
     die "blockd: storage '$storeid' needs blockd on this node;"
-        . " fix: run 'blockctl cluster join', or 'systemctl start blockd'\n"
+        . " fix: run 'blockctl cluster join TOKEN', or 'systemctl start blockd'\n"
         if !-S $PVE::Storage::Custom::Blockd::Qemu::NBD_SOCKET;
     return 1;
 }
