@@ -1,6 +1,6 @@
 //! Users, and the renewal, rotation and expiry of certificates.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites, qemu};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -35,6 +35,21 @@ fn wait_for_renewals(cluster: &Cluster) -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+fn the_advised_renewal_of_a_token_runs_and_keeps_its_project() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    cluster.ctl("project create lab")?;
+    cluster.ctl("token create tenant --role admin --project lab --ttl 1s")?;
+    let advice = eventually(60, || {
+        let report = cluster.command("--format json doctor").outcome()?.json()?;
+        let commands = report.strings("findings", "next_command")?;
+        let advice = commands.iter().find(|command| command.contains("token create tenant"));
+        advice.map(|command| command.replacen("blockctl ", "", 1)).with_context(|| report.to_string())
+    })?;
+    assert_eq!(cluster.json(&advice)?.string("role")?, "admin:lab");
+    cluster.destroy()
 }
 
 #[test]

@@ -3,8 +3,10 @@
 use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
+use api::v1::User;
 use errors::health_codes;
 use proto::text::{approximate_duration, count, format_date, list};
+use schema::roles::Role;
 
 /// How long before its expiry a credential causes a warning.
 const LEAD_MS: u64 = 30 * 86_400_000;
@@ -99,7 +101,7 @@ fn check_users(evidence: &Evidence, report: &mut Report) {
         };
         let finding = expiring(evidence, &subject, user.expires_ms, LEAD_MS);
         let finding = finding.map(|finding| finding.cause(not_renewed(user.expires_ms))).or_else(outdated);
-        report.findings.extend(finding.map(|finding| renew(finding, &user.name)));
+        report.findings.extend(finding.map(|finding| protect_guests(renew(finding, &user.name), user)));
     }
     let own = evidence
         .own_certificate
@@ -117,6 +119,22 @@ fn check_users(evidence: &Evidence, report: &mut Report) {
     }
 }
 
+/// A new certificate revokes the old one at once. If guests depend on that, the next command must not issue it yet.
+fn protect_guests(finding: Finding, user: &User) -> Finding {
+    let name = &user.name;
+    let command = if user.base_role == Role::Provisioner.as_str() {
+        format!("blockctl user create {name} --replace --helm")
+    } else if user.base_role == Role::Nbd.as_str() {
+        format!("blockctl user create {name} --replace --output {name}")
+    } else {
+        return finding;
+    };
+    finding
+        .remedy(format!("its guests are disconnected until they have the new files, so be ready to install them before you \
+             run {command}"))
+        .next(format!("{command} --dry-run"))
+}
+
 fn check_tokens(evidence: &Evidence, report: &mut Report) {
     for token in &evidence.tokens {
         let (name, Some(expires_ms)) = (&token.name, token.expires_ms) else { continue };
@@ -124,6 +142,8 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
         let lifetime_ms = expires_ms.saturating_sub(token.created_ms);
         let lead_ms = LEAD_MS.min(lifetime_ms / 3);
         let user = if token.user.is_empty() { String::new() } else { format!(" --user {}", token.user) };
+        // The API writes a role in a project as `admin:lab`.
+        let role = token.role.replace(':', " --project ");
         let hours = lifetime_ms.div_ceil(3_600_000).max(1);
         let ttl = if hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") };
         report.findings.extend(expiring(evidence, &format!("API token {name}"), expires_ms, lead_ms).map(
@@ -135,10 +155,7 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
                     ))
                     .object(format!("token {name}"))
                     .remedy(format!("replace it and update its clients, or run blockctl token revoke {name}"))
-                    .next(format!(
-                        "blockctl token create {name}{user} --role {} --ttl {ttl} --replace",
-                        token.role
-                    ))
+                    .next(format!("blockctl token create {name}{user} --role {role} --ttl {ttl} --replace"))
             },
         ));
     }

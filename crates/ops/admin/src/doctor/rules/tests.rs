@@ -293,6 +293,17 @@ fn a_slow_drive_comes_before_its_symptoms_and_an_unrelated_warning_after_them() 
 }
 
 #[test]
+fn the_next_command_does_not_revoke_a_certificate_that_guests_use() {
+    for (role, is_dry_run) in [("admin", false), ("nbd", true), ("provisioner", true)] {
+        let mut evidence = healthy();
+        let expires_ms = NOW_MS + DAY_MS;
+        evidence.users =
+            vec![User { name: "u".into(), base_role: role.into(), expires_ms, ..Default::default() }];
+        assert_eq!(evidence.verdict().next_command.ends_with("--dry-run"), is_dry_run, "{role}");
+    }
+}
+
+#[test]
 fn a_full_drive_is_balanced_only_if_its_replicas_can_move() {
     let mut evidence = healthy();
     evidence.sample.drives[0].drive.as_mut().unwrap().used = 91;
@@ -345,6 +356,8 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
 
     evidence.tokens[0].created_ms -= 90 * DAY_MS;
     assert_eq!(evidence.verdict().next_command, "blockctl token create t --role admin --ttl 91d --replace");
+    evidence.tokens[0].role = "admin:lab".into();
+    assert!(evidence.verdict().next_command.contains(" --role admin --project lab "));
     evidence.metads.get_mut(&2).unwrap().info.certificate_expires_ms = NOW_MS + DAY_MS;
     assert_eq!(evidence.verdict().summary, "The certificate of metad 2 at 10.0.0.2:7400 expires in 1d");
 }
