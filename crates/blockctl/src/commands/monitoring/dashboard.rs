@@ -10,8 +10,8 @@ const METAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LOGIN: &str = "\
 To log in, invite yourself:     blockctl user invite NAME --role admin
-To trust the certificate, add the cluster's authority to your browser:
-                                blockctl dashboard --ca > blockd-ca.pem";
+To avoid the certificate warning, install a certificate of your own:
+                                blockctl dashboard set --certificate fullchain.pem --key privkey.pem";
 
 /// Show the addresses of the web dashboard, and how to log in.
 ///
@@ -22,8 +22,8 @@ To trust the certificate, add the cluster's authority to your browser:
 pub struct Dashboard {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Print only the certificate of the cluster's authority, in PEM encoding. Browsers and Prometheus can verify
-    /// the dashboard and the metrics pages with it.
+    /// Print only the certificate of the cluster's authority, in PEM encoding. Prometheus and scripts can verify
+    /// the cluster with it. Never add it to a browser, to which any node could then impersonate any website.
     #[arg(long)]
     ca: bool,
 }

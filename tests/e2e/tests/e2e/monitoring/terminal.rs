@@ -229,6 +229,7 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     cluster.kill("m1 m2")?;
     let dashboard = cluster.json("dashboard")?;
     assert_eq!(dashboard.string("urls/0")?, cluster.json("dev status")?.string("dashboard")?);
+    assert!(!cluster.ctl("dashboard")?.contains("--ca "), "a browser must not trust the authority");
     assert!(cluster.ctl("dashboard --ca")?.starts_with("-----BEGIN CERTIFICATE-----"));
     top.wait_for(&["NO UPDATES"])?;
     status.wait_for(&["NODE_DOWN", "E1984"])?;
