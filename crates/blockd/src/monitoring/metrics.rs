@@ -344,6 +344,7 @@ mod tests {
             bad_blocks: Vec::new(),
             damage: Default::default(),
             scrub_percent: 50,
+            health: Default::default(),
             largest: Vec::new(),
         };
         ClusterSnapshot {

@@ -203,6 +203,7 @@ impl Cluster {
                 bad_blocks: Vec::new(),
                 damage: Default::default(),
                 scrub_percent: 0,
+                health: Default::default(),
                 // Without this list, no balance job can correct the planner's first choice.
                 largest: Vec::new(),
             };

@@ -59,6 +59,8 @@ pub struct FakeNode {
     pub cut: BTreeSet<NodeId>,
     /// Whether the node's drive has failed.
     pub failed: bool,
+    /// The errors and scrubs that each of the node's drives reports.
+    pub health: proto::control::drive_health::DriveHealth,
     /// Branches that the drive reports as in doubt.
     pub in_doubt: Vec<BranchId>,
     /// The branches that the node reports as uncompared.
@@ -883,6 +885,7 @@ impl Fleet {
             bad_blocks: self.damage.get(&id).cloned().unwrap_or_default(),
             damage: Default::default(),
             scrub_percent: 0,
+            health: node.health,
             largest: Vec::new(),
         };
         let further = node.further_drives.iter().map(|&drive| DriveStatus { drive, ..first.clone() });

@@ -14,6 +14,7 @@ use crate::write::flush::Flusher;
 use crate::write::intake::Intake;
 use crate::write::op::ReplyTo;
 use proto::Payload;
+use proto::control::drive_health::DriveCounts;
 use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, DriveId, Map, Refusal, Set, Time, Version};
@@ -84,6 +85,8 @@ pub(crate) struct Context {
     pub backlog: Backlog,
     pub flusher: Flusher,
     pub durability: Durability,
+    /// The totals since the mount began.
+    pub counts: DriveCounts,
     effects: VecDeque<Effect>,
     next_io: u64,
     /// The I/Os in flight, each with its byte offset. A flush has no offset.
@@ -105,6 +108,7 @@ impl Context {
             backlog: Backlog::default(),
             flusher: Flusher::default(),
             durability: Durability::default(),
+            counts: DriveCounts::default(),
             effects: VecDeque::new(),
             next_io: 1,
             in_flight: Map::default(),
@@ -191,12 +195,33 @@ impl Context {
 
     /// Records the completion of an I/O and returns its job and offset, or `None` if the store has stopped.
     pub fn complete(&mut self, io: IoId, result: &IoResult) -> Option<(Job, Option<u64>)> {
+        if matches!(result, IoResult::Failed(_)) {
+            self.count_error(io);
+        }
         let job = self.in_flight.remove(&io).expect("the completed I/O was submitted");
         if matches!(self.phase, Phase::Failed | Phase::Closed) {
             return None;
         }
         self.stamp += u64::from(matches!(result, IoResult::Written));
         Some(job)
+    }
+
+    /// Counts an I/O in flight that has failed or timed out.
+    pub fn count_error(&mut self, io: IoId) {
+        // The I/O of a stopped store may fail only because its device is being closed.
+        if matches!(self.phase, Phase::Failed | Phase::Closed) {
+            return;
+        }
+        match self.job(io) {
+            Some(Job::Mount | Job::Read { .. } | Job::Checksums { .. } | Job::ScrubLog(_)) => {
+                self.counts.read_errors += 1;
+            }
+            Some(Job::Batch(_) | Job::LargeWrite(_) | Job::Clean(_) | Job::Checkpoint(_) | Job::Flush) => {
+                self.counts.write_errors += 1;
+            }
+            // Many sound devices refuse discards.
+            Some(Job::Discard(_)) | None => {}
+        }
     }
 
     /// Returns the purpose of an I/O in flight.
@@ -280,6 +305,11 @@ impl Context {
     }
 
     pub fn notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::BadPage { .. } => self.counts.checksum_errors += 1,
+            Notice::Repaired { .. } => self.counts.repaired_blocks += 1,
+            _ => {}
+        }
         self.emit(Effect::Notice(notice));
     }
 

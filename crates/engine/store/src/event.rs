@@ -153,6 +153,8 @@ pub enum Event {
         /// Time for one pass over all stored data. Zero disables the scrub.
         period: Span,
     },
+    /// Starts a fast scrub pass for this job, unless it has begun already. `None` returns to the configured pace.
+    ScrubJob(Option<proto::JobId>),
     /// Sets the memory for the block map and the cache of checksums. It may arrive at any time.
     MapLimit {
         /// The limit. A small drive uses less; see [`Layout::map_bytes_max`](crate::layout::Layout::map_bytes_max).

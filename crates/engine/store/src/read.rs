@@ -195,6 +195,8 @@ pub(crate) struct ReadJob {
     in_flight: usize,
     /// The buffer of the only I/O. If all its blocks are intact, it can be sent without copying.
     single_buffer: Option<Payload>,
+    /// The indexes in `blocks` that the device could not read.
+    unreadable: Vec<usize>,
 }
 
 /// The reads in flight.
@@ -294,7 +296,10 @@ impl Reader {
                 cx.fail(Failure::from_io(offset, errno));
                 return None;
             }
-            _ if range.len() == 1 => job.blocks[range.start].state = BlockState::Bad,
+            _ if range.len() == 1 => {
+                job.blocks[range.start].state = BlockState::Bad;
+                job.unreadable.push(range.start);
+            }
             _ => {
                 // Retry each block separately, so that one bad sector does not fail its neighbors.
                 for index in range {
@@ -321,7 +326,10 @@ impl Reader {
         for (index, block) in
             (job.first..).zip(&job.blocks).filter(|(_, block)| block.state == BlockState::Bad)
         {
-            reporter.on_bad_read(cx, index % BLOCKS_PER_EXTENT, block);
+            let is_new = reporter.on_bad_read(cx, index % BLOCKS_PER_EXTENT, block);
+            // A block without a page was already lost on the source of a resync, so this drive is not at fault.
+            let was_read = block.page.is_some() && !job.unreadable.contains(&((index - job.first) as usize));
+            cx.counts.checksum_errors += u64::from(is_new && was_read);
         }
         Some(job)
     }
@@ -329,7 +337,15 @@ impl Reader {
 
 impl ReadJob {
     pub fn new(purpose: Purpose, first: u32, blocks: Vec<ResolvedBlock>) -> ReadJob {
-        ReadJob { purpose, first, blocks, segments: Vec::new(), in_flight: 0, single_buffer: None }
+        ReadJob {
+            purpose,
+            first,
+            blocks,
+            segments: Vec::new(),
+            in_flight: 0,
+            single_buffer: None,
+            unreadable: Vec::new(),
+        }
     }
 
     /// Validates a `Read` or `Verify` request and resolves its blocks.

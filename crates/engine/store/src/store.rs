@@ -167,6 +167,7 @@ impl Store {
                 }
             }
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
+            Event::ScrubJob(job) => self.scrubber.set_job(&self.cx, job),
             Event::Damage(query) => self.survey.on_query(query),
             Event::Close => self.on_close(),
         }
@@ -233,6 +234,10 @@ impl Store {
         if self.can_seal() {
             let has_work = cx.intake.has_queued() || cx.is_backlog_due();
             next = next.min(if has_work { cx.now } else { self.watermarks.deadline() });
+        }
+        // The background timer would add its delay to every slice.
+        if cx.phase == Phase::Running && self.scrubber.is_fast() {
+            next = next.min(self.scrubber.deadline());
         }
         // A report can begin during guest I/O, which does not set the background timer.
         next.min(self.fence_reports.deadline())
@@ -361,7 +366,7 @@ impl Store {
             (Job::Checksums { page, copy }, IoResult::Failed(errno)) if MEDIA_ERRORS.contains(&errno) => {
                 self.on_checksums_read(page, copy, Payload::empty())
             }
-            (Job::ScrubLog(page), result) => Scrubber::on_log_read(cx, page, &result),
+            (Job::ScrubLog(page), result) => self.scrubber.on_log_read(cx, page, &result),
             (Job::Discard(extents), result) => self.discarder.on_io(cx, extents, &result),
             // The jobs above handle media errors themselves. A failed write or flush stops the drive.
             (_, IoResult::Failed(errno)) => cx.fail(Failure::from_io(offset, errno)),
@@ -412,7 +417,7 @@ impl Store {
             }
             Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
             Purpose::Clean(key) => self.cleaner.on_read(&mut self.cx, *key, job),
-            Purpose::Scrub => self.scrubber.on_slice_read(),
+            Purpose::Scrub => self.scrubber.on_slice_read(&mut self.cx, job),
             Purpose::Damage => self.survey.on_read(),
         }
     }

@@ -19,6 +19,7 @@ use crate::store::Store;
 use crate::table::rows::page_of;
 use crate::write::op::Op;
 use proto::control::damage::DamageReport;
+use proto::control::drive_health::{DriveCounts, RequestedScrub};
 use proto::control::{BadBlockCount, StoredReplica};
 use proto::inventory::BranchInventory;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
@@ -392,7 +393,6 @@ impl Store {
     /// Returns the drive's statistics, which are all zero before the mount.
     pub fn usage(&self) -> Usage {
         let Some(disk) = self.cx.replayed() else { return Usage::default() };
-        let (found, repaired) = self.reporter.counts();
 
         let usable_slots = disk.records.free_slots().saturating_sub(disk.records.spare_slots());
         Usage {
@@ -417,13 +417,23 @@ impl Store {
             busy: self.has_background_work(disk),
             waiting: self.cx.intake.len(),
             bad_blocks: disk.bad_blocks.len(),
-            bad_blocks_found: found,
-            blocks_repaired: repaired,
+            bad_blocks_found: self.reporter.found(),
+            blocks_repaired: self.cx.counts.repaired_blocks,
             scrubbed_bytes: self.scrubber.bytes_read(),
             scrub_percent: disk
                 .table
                 .percent_before(LayerId(self.scrubber.position()), disk.space.high_water()),
         }
+    }
+
+    /// Returns the errors, repairs and scrubs since the mount began. They remain available after a failure.
+    pub fn counts(&self) -> DriveCounts {
+        self.cx.counts
+    }
+
+    /// Returns the state of the pass that [`Event::ScrubJob`](crate::Event::ScrubJob) has started.
+    pub fn requested_scrub(&self) -> Option<RequestedScrub> {
+        self.scrubber.requested()
     }
 
     /// Returns the number of known bad blocks per branch, sorted by branch.

@@ -9,6 +9,7 @@
 pub mod access;
 pub mod clients;
 pub mod damage;
+pub mod drive_health;
 pub mod health;
 pub mod inventory;
 pub mod rebuild;
@@ -125,6 +126,8 @@ pub struct DriveStatus {
     pub damage: BTreeMap<BranchId, damage::DamageReport>,
     /// The progress of the current scrub pass, in percent.
     pub scrub_percent: u8,
+    /// The drive's errors and completed scrubs.
+    pub health: drive_health::DriveHealth,
     /// Up to [`LARGEST_REPLICAS_MAX`] of the replicas that use the most space, largest first, from which metad
     /// chooses when it balances. A drive with very many replicas examines another part of them each time.
     pub largest: Vec<ReplicaSize>,

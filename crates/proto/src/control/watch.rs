@@ -4,7 +4,7 @@
 use super::MetaRequest;
 use super::{Attached, JobAssignment, NodeSummary, StoredReplica, access, damage, rebuild};
 use crate::compat::FeatureLevel;
-use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, Generation, LogIndex, RequestId};
+use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, Generation, JobId, LogIndex, RequestId};
 use crate::space::MeasureRequest;
 use crate::time::Span;
 use crate::units::Geometry;
@@ -150,5 +150,12 @@ pub enum WatchUpdate {
         minute_ms: u64,
         /// The branch and the newest point of each volume.
         points: Vec<(BranchId, Generation)>,
+    },
+    /// Starts or ends a fast scrub pass. metad repeats it until a heartbeat names the same job.
+    ScrubJob {
+        /// The drive that the message concerns.
+        drive: DriveId,
+        /// The job that needs a pass, or `None` to return to the usual pace.
+        job: Option<JobId>,
     },
 }

@@ -343,6 +343,7 @@ impl Cluster {
             bad_blocks: vec![],
             damage: Default::default(),
             scrub_percent: 0,
+            health: Default::default(),
             largest: vec![],
         };
         MetaRequest::Heartbeat {

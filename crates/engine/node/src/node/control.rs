@@ -134,6 +134,11 @@ impl Node {
                 }
             }
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
+            WatchUpdate::ScrubJob { drive, job } => {
+                if let Some(drive) = drives.mounted(drive) {
+                    drive.send(outbox, store::Event::ScrubJob(job));
+                }
+            }
             WatchUpdate::FullThreshold { percent } => drives.set_full_percent(percent, outbox),
             WatchUpdate::MapLimit { bytes } => drives.set_map_limit(bytes, outbox),
             WatchUpdate::RebuildSchedule(schedule) => self.resyncs.set_schedule(now, schedule),

@@ -12,6 +12,7 @@ use crate::event::{DriveParams, Effect, Notice};
 use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::outbox::{Outbox, Task};
 use crate::status::{CorruptionCounters, DriveState, DriveView, JournalUsage, MapUsage};
+use proto::control::drive_health::DriveHealth;
 use proto::control::{DriveStatus, MetaRefusal, MetaRequest, MetaResponse, StoredReplica};
 use proto::inventory::{BranchInventory, REPLICAS_MAX};
 use proto::limits::{BLOCK, MAP_BYTES_DEFAULT};
@@ -68,6 +69,8 @@ pub(crate) struct Drive {
     params: DriveParams,
     store: Store,
     flush_timer: FlushTimer,
+    /// The final report of the previous mount in this process, which metad may not have received.
+    earlier_health: Option<DriveHealth>,
     state: StoreState,
     /// The result of the mount. It is kept after the drive fails or closes.
     mount: Option<MountInfo>,
@@ -104,6 +107,7 @@ impl Drive {
             flush_timer: FlushTimer::new(now, !params.volatile_cache || params.settings.power_loss_protected),
             params,
             store,
+            earlier_health: None,
             state: StoreState::Mounting,
             mount: None,
             failure: None,
@@ -583,6 +587,7 @@ impl Drive {
             bad_blocks: Vec::new(),
             damage: Default::default(),
             scrub_percent: 0,
+            health: self.health(),
             largest: Vec::new(),
         };
         if self.is_mounted() {
@@ -596,6 +601,20 @@ impl Drive {
             status.scrub_percent = u8::try_from(usage.scrub_percent).unwrap_or(100);
         }
         Some(status)
+    }
+
+    /// Returns the errors and scrubs of this mount, together with those of the mounts that it continues.
+    pub(super) fn health(&self) -> DriveHealth {
+        DriveHealth {
+            since: self.earlier_health.map_or(self.params.mount_id, |earlier| earlier.since),
+            counts: self.earlier_health.unwrap_or_default().counts + self.store.counts(),
+            requested_scrub: self.store.requested_scrub(),
+        }
+    }
+
+    /// Continues the counts of the drive's previous mount.
+    pub(super) fn continue_counts(&mut self, earlier: DriveHealth) {
+        self.earlier_health = Some(earlier);
     }
 
     /// Returns the drive's median flush latency, if it serves and has been measured.

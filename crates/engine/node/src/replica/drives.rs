@@ -177,6 +177,8 @@ impl Drives {
             }
             // The drive was added again after a failure. Retire its previous entry.
             self[previous].on_closed(now);
+            let earlier = self[previous].health();
+            self[index].continue_counts(earlier);
         }
         self.by_id.insert(id, index);
         let drive = &mut self.all[index.0];

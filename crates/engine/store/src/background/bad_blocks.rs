@@ -27,6 +27,10 @@ const MAX_TRACKED: usize = 16_384;
 /// The blocks that each branch may add beyond that limit. Lost blocks stay tracked, so one ruined volume would
 /// otherwise keep the bad blocks of all others from being reported and repaired.
 const RESERVED_PER_BRANCH: usize = 256;
+/// The number of tracked blocks from which a fast scrub waits for repairs.
+const BACKLOG: usize = MAX_TRACKED / 2;
+/// The time without a repair after which the scrub stops waiting, because the blocks may be lost.
+const BACKLOG_TIMEOUT: Span = Span::secs(30);
 /// Maximum blocks in one report frame.
 const BLOCKS_PER_FRAME: usize = 256;
 /// The delay before a branch's report is first repeated. It doubles with each repetition.
@@ -54,7 +58,8 @@ pub(crate) struct BadBlockReporter {
     unreported: Vec<BlockAddress>,
     unreported_due: Time,
     found: u64,
-    repaired: u64,
+    /// When a block was last repaired, or found while there was no backlog.
+    progress_at: Time,
 }
 
 impl Disk {
@@ -76,36 +81,48 @@ impl Disk {
 }
 
 impl BadBlockReporter {
-    /// Returns the numbers of bad blocks found and repaired since the mount.
-    pub fn counts(&self) -> (u64, u64) {
-        (self.found, self.repaired)
+    /// Returns the number of bad blocks found since the mount.
+    pub fn found(&self) -> u64 {
+        self.found
     }
 
-    pub fn on_repaired(&mut self) {
-        self.repaired += 1;
+    pub fn on_repaired(&mut self, now: Time) {
+        self.progress_at = now;
     }
 
-    /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight.
-    pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) {
+    /// Returns whether a fast scrub should wait for repairs. Blocks that it found beyond [`MAX_TRACKED`] would stay
+    /// bad until the next pass.
+    pub fn is_backlogged(&self, cx: &Context) -> bool {
+        cx.disk().bad_blocks.len() >= BACKLOG && cx.now < self.progress_at + BACKLOG_TIMEOUT
+    }
+
+    /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight. Returns
+    /// true if the block is bad and was not being tracked.
+    pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) -> bool {
         let unchanged = |now: &ResolvedBlock| {
             now.page == read.page && (now.page.is_some() || now.checksum == read.checksum)
         };
-        if let Some((_, checksum)) =
-            cx.disk().lookup_in(read.layer, block).filter(unchanged).zip(read.checksum)
-        {
-            self.add(cx, read.layer, block, checksum);
-        }
+        let current = cx.disk().lookup_in(read.layer, block).filter(unchanged).and(read.checksum);
+        current.is_some_and(|checksum| self.add(cx, read.layer, block, checksum))
     }
 
-    /// Records a bad block and schedules its report. Does nothing if the block is already known.
-    pub fn add(&mut self, cx: &mut Context, layer: LayerId, block: u32, checksum: Checksum) {
+    /// Records a bad block and schedules its report. Returns false if it is already tracked, or its replica is deleted.
+    pub fn add(&mut self, cx: &mut Context, layer: LayerId, block: u32, checksum: Checksum) -> bool {
+        if cx.disk().bad_blocks.len() < BACKLOG {
+            self.progress_at = cx.now;
+        }
         let disk = cx.disk_mut();
-        let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(layer) else { return };
+        let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(layer) else { return false };
+        if let Some(known) = disk.bad_blocks.get_mut(&(layer, block)) {
+            *known = checksum;
+            return false;
+        }
         let is_full = disk.bad_blocks.len() >= MAX_TRACKED;
         let excess = self.reminders.get(&branch).map_or(0, |reminder| reminder.excess) + usize::from(is_full);
-        if excess > RESERVED_PER_BRANCH || disk.bad_blocks.insert((layer, block), checksum).is_some() {
-            return;
+        if excess > RESERVED_PER_BRANCH {
+            return true;
         }
+        disk.bad_blocks.insert((layer, block), checksum);
         self.found += 1;
         self.report_at((layer, block), cx.now);
         self.reminders.insert(
@@ -113,6 +130,7 @@ impl BadBlockReporter {
             Reminder { due: cx.now + INITIAL_BACKOFF, backoff: INITIAL_BACKOFF, session_seen: false, excess },
         );
         cx.notice(Notice::BadBlock { branch, chunk, block: cx.disk().table.get(layer).chunk_block(block) });
+        true
     }
 
     /// Returns true if the block is known to be bad and `checksum` is the one that it should have.

@@ -4,8 +4,11 @@
 //! busy drive it falls behind and does not catch up. Its position is saved whenever the superblock is written
 //! for another reason.
 //!
-//! It also checks both copies of the checksum pages and of the table log, so that damage to one copy is repaired before
-//! the other is needed.
+//! An administrator can request a *fast* pass. It starts from the first layer, and pauses after each slice for as long as
+//! the slice took, so it slows down when the guests keep the drive busy.
+//!
+//! The scrub also checks both copies of the checksum pages and of the table log, so that damage to one copy is repaired
+//! before the other is needed.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Job, Phase};
@@ -17,13 +20,19 @@ use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
 use crate::table::Allocation;
 use crate::table::rows::page_of;
 
+use proto::control::drive_health::RequestedScrub;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
-use proto::{Span, Time};
+use proto::message::BlockState;
+use proto::{JobId, Span, Time};
 
 /// Layers per slice (1 MiB).
 const SLICE_EXTENTS: u32 = 16;
 /// The fewest slices in a pass. A nearly empty drive thus adapts its pace soon after it has received data.
 const SLICES_MIN: u64 = 8;
+/// The shortest time from one slice of a fast pass to the next, which limits the pass to 500 MiB/s.
+const FAST_INTERVAL: Span = Span::millis(2);
+/// How long a fast pass pauses while too many blocks wait for their repair.
+const BACKLOG_PAUSE: Span = Span::millis(100);
 
 /// The schedule and position of the scrub.
 #[derive(Default)]
@@ -35,7 +44,12 @@ pub(crate) struct Scrubber {
     /// The number of slices for which the pass continues even without layers, to cover the table log.
     slices_left: u64,
     next_slice_at: Time,
-    in_flight: bool,
+    slice_began_at: Time,
+    /// The number of unfinished reads of the current slice: one for its data, and one for each copy of a log page.
+    in_flight: u8,
+    /// True if the pass ends with the current slice.
+    is_last_slice: bool,
+    requested: Option<RequestedScrub>,
     /// The position of the next page of the table log.
     next_log_page: u64,
     bytes_read: u64,
@@ -69,14 +83,40 @@ impl Scrubber {
         }
     }
 
+    pub fn requested(&self) -> Option<RequestedScrub> {
+        self.requested
+    }
+
+    pub fn is_fast(&self) -> bool {
+        self.requested.is_some_and(|requested| !requested.has_ended)
+    }
+
+    /// Starts a fast pass for `job`. Without a job, the current pass continues at the usual pace.
+    pub fn set_job(&mut self, cx: &Context, job: Option<JobId>) {
+        if cx.phase != Phase::Running || job == self.requested.map(|requested| requested.job) {
+            return;
+        }
+        self.requested = job.map(|job| RequestedScrub { job, bad_blocks: 0, has_ended: false });
+        if job.is_some() {
+            self.position = 0;
+            self.is_last_slice = false;
+        }
+        self.schedule_next_slice(cx);
+    }
+
     fn schedule_next_slice(&mut self, cx: &Context) {
+        if self.is_fast() {
+            self.next_slice_at = cx.now + FAST_INTERVAL;
+            return;
+        }
         let census = cx.disk().table.census();
         let slices = (census.homes + census.sparse_layers).div_ceil(SLICE_EXTENTS.into()).max(log_slices(cx));
         self.next_slice_at = cx.now + Span(self.period.map_or(0, |period| period.0 / slices));
     }
 
     pub fn deadline(&self) -> Time {
-        if self.period.is_some() && !self.in_flight { self.next_slice_at } else { Time::NEVER }
+        let is_enabled = self.period.is_some() || self.is_fast();
+        if is_enabled && self.in_flight == 0 { self.next_slice_at } else { Time::NEVER }
     }
 
     /// Starts reading the next slice and metadata page if they are due. Returns true for the last slice of a pass.
@@ -86,9 +126,18 @@ impl Scrubber {
         reader: &mut Reader,
         reporter: &mut BadBlockReporter,
     ) -> bool {
-        if cx.phase != Phase::Running || cx.now < self.deadline() {
+        if cx.phase != Phase::Running {
             return false;
         }
+        self.end_pass_if_read(cx);
+        if cx.now < self.deadline() {
+            return false;
+        }
+        if self.is_fast() && reporter.is_backlogged(cx) {
+            self.next_slice_at = cx.now + BACKLOG_PAUSE;
+            return false;
+        }
+        self.slice_began_at = cx.now;
         self.schedule_next_slice(cx);
         let slice = self.next_slice(cx);
         self.read_log_page(cx);
@@ -104,14 +153,43 @@ impl Scrubber {
         let count = blocks.iter().filter(|block| block.checksum.is_some() || block.page.is_some()).count();
         if count > 0 {
             self.bytes_read += (count * BLOCK) as u64;
-            self.in_flight = reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks)).is_none();
+            self.in_flight += 1;
+            if let Some(job) = reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks)) {
+                self.on_slice_read(cx, &job);
+            }
         }
+        self.is_last_slice = self.position == 0;
+        self.end_pass_if_read(cx);
         self.position == 0
     }
 
-    /// Allows the next slice to start. The reader has already reported any bad blocks.
-    pub fn on_slice_read(&mut self) {
-        self.in_flight = false;
+    fn end_pass_if_read(&mut self, cx: &mut Context) {
+        if !self.is_last_slice || self.in_flight > 0 {
+            return;
+        }
+        self.is_last_slice = false;
+        cx.counts.scrub_passes += 1;
+        if let Some(requested) = &mut self.requested {
+            requested.has_ended = true;
+            self.schedule_next_slice(cx);
+        }
+    }
+
+    /// Counts the bad blocks of a slice. The reader has already reported them.
+    pub fn on_slice_read(&mut self, cx: &mut Context, job: &ReadJob) {
+        let bad_blocks = job.blocks().iter().filter(|block| block.state == BlockState::Bad).count() as u64;
+        cx.counts.scrub_findings += bad_blocks;
+        if let Some(requested) = self.requested.as_mut().filter(|requested| !requested.has_ended) {
+            requested.bad_blocks += bad_blocks;
+        }
+        self.on_read(cx.now);
+    }
+
+    fn on_read(&mut self, now: Time) {
+        self.in_flight -= 1;
+        if self.is_fast() {
+            self.next_slice_at = self.next_slice_at.max(now + now.since(self.slice_began_at));
+        }
     }
 
     /// Returns the next layers: first those with a home, and then the sparse ones.
@@ -146,6 +224,7 @@ impl Scrubber {
         let Some(page) = committed(self.next_log_page).or_else(|| committed(0)) else { return };
         self.next_log_page = page.position + 1;
         for copy in 0..2 {
+            self.in_flight += 1;
             cx.submit(
                 Job::ScrubLog(page),
                 IoOp::Read { offset: cx.disk().layout.log_page(page.index, copy).0, blocks: 1 },
@@ -154,7 +233,8 @@ impl Scrubber {
     }
 
     /// Checks one copy of a page of the table log.
-    pub fn on_log_read(cx: &mut Context, page: LogPoint, result: &IoResult) {
+    pub fn on_log_read(&mut self, cx: &mut Context, page: LogPoint, result: &IoResult) {
+        self.on_read(cx.now);
         let is_intact =
             matches!(result, IoResult::Read(bytes) if page.open(cx.drive(), bytes.bytes(), true).is_some());
         if !is_intact && cx.disk_mut().log.mark_damaged(page) {

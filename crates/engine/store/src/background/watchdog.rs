@@ -53,6 +53,9 @@ impl Watchdog {
         let has_progressed = std::mem::replace(&mut self.completed, cx.completed_ios()) != self.completed;
         self.silent_repeats = if has_progressed || self.repeats == 0 { 0 } else { self.silent_repeats + 1 };
         if self.silent_repeats >= SAMPLES || self.repeats >= SAMPLES * BUSY_TIMEOUTS {
+            if let Some(io) = oldest {
+                cx.count_error(io);
+            }
             cx.fail(Failure::Hung { seconds: self.timeout.as_millis() / 1000 });
         }
     }

@@ -261,7 +261,7 @@ impl Store {
                 }
                 Completion::Done { token } => self.cx.reply(op.reply_to(token), Reply::Done),
                 Completion::Repaired { token } => {
-                    self.reporter.on_repaired();
+                    self.reporter.on_repaired(self.cx.now);
                     // A merge of this extent's generations may have been waiting for this block.
                     self.recheck(op.layer);
                     self.cx.notice(Notice::Repaired { branch, chunk, block: op.raw.first.get() });

@@ -25,6 +25,7 @@ fn heartbeat() -> MetaRequest {
         bad_blocks: Vec::new(),
         damage: Default::default(),
         scrub_percent: 0,
+        health: Default::default(),
         largest: Vec::new(),
     };
     MetaRequest::Heartbeat {

@@ -2,7 +2,7 @@
 
 use super::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, read, record, refused, set};
 use proto::message::{BadBlock, BlockState, Reply, Request, View};
-use proto::{BlockRange, Epoch, Payload, RecordKind, Refusal, RetentionList, Span, Version};
+use proto::{BlockRange, Epoch, JobId, Payload, RecordKind, Refusal, RetentionList, Span, Version};
 use store::{Effect, Event};
 
 const SCRUB_PERIOD: Span = Span::secs(60);
@@ -107,6 +107,40 @@ fn a_bad_block_is_repaired_once_with_its_original_data_and_version() {
     bench.event(Event::MapLimit { bytes: 16 });
     bench.advance(Span::secs(40));
     assert_eq!((data_offset(&bench, 5), states(&mut bench, View::Head)), (at, GOOD.to_vec()));
+}
+
+#[test]
+fn a_corrupt_block_counts_once_and_an_unreadable_one_counts_as_a_read_error() {
+    let mut bench = written();
+    corrupt_block(&mut bench, 5);
+    states(&mut bench, View::Head);
+    states(&mut bench, View::Head);
+    assert_eq!((bench.store.counts().read_errors, bench.store.counts().checksum_errors), (0, 1));
+    let offset = data_offset(&bench, 7);
+    bench.medium.make_unreadable(offset);
+    bench.request(read(View::Head, 7, 1));
+    let counts = bench.store.counts();
+    assert_eq!((counts.read_errors, counts.write_errors, counts.checksum_errors), (1, 0, 1));
+}
+
+#[test]
+fn a_requested_scrub_starts_from_the_first_block_and_runs_once() {
+    let mut bench = written();
+    bench.event(Event::Scrub { period: SCRUB_PERIOD });
+    bench.advance(Span::secs(30));
+    bench.event(Event::Scrub { period: Span(0) });
+    corrupt_block(&mut bench, 0);
+    for _ in 0..2 {
+        bench.event(Event::ScrubJob(Some(JobId(7))));
+        bench.advance(Span::secs(5));
+        let requested = bench.store.requested_scrub().unwrap();
+        assert_eq!((requested.has_ended, requested.bad_blocks), (true, 1));
+        assert_eq!(bench.store.counts().scrub_passes, 1);
+    }
+    bench.event(Event::ScrubJob(Some(JobId(8))));
+    bench.event(Event::ScrubJob(None));
+    bench.advance(Span::secs(5));
+    assert_eq!(bench.store.counts().scrub_passes, 1, "a cancelled pass stops");
 }
 
 #[test]
@@ -236,6 +270,7 @@ fn a_resync_continues_past_a_block_that_is_corrupt_on_the_source() {
         for power in [false, true] {
             bench.restart(power);
             assert_eq!(states(&mut bench, View::Head), want);
+            assert_eq!(bench.store.counts().checksum_errors, 0, "the target's drive is sound");
         }
         bench.store.check();
     }
