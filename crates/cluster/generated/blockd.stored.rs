@@ -1327,6 +1327,80 @@ impl ::prost::Name for Drive {
         "/blockd.stored.Drive".into()
     }
 }
+/// The errors and scrubs of a drive or slice.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DriveHistory {
+    /// The errors since they were last cleared.
+    #[prost(message, optional, tag = "1")]
+    pub errors: ::core::option::Option<::schema::v1::DriveErrors>,
+    /// The latest complete pass.
+    #[prost(message, optional, tag = "2")]
+    pub last_scrub: ::core::option::Option<::schema::v1::ScrubResult>,
+    /// The bad blocks that the current pass has found so far.
+    #[prost(uint64, required, tag = "3")]
+    pub scrub_findings: u64,
+    /// The pending job that still needs a pass of this slice.
+    #[prost(message, optional, tag = "4")]
+    pub scrub_job: ::core::option::Option<::proto::JobId>,
+    /// The totals that the other fields already include, for the latest few processes, oldest first.
+    #[prost(message, repeated, tag = "5")]
+    pub counted: ::prost::alloc::vec::Vec<DriveTotals>,
+}
+impl ::prost::Name for DriveHistory {
+    const NAME: &'static str = "DriveHistory";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DriveHistory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DriveHistory".into()
+    }
+}
+/// The totals that one process has reported for a drive. `proto::control::drive_health` describes the fields.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct DriveTotals {
+    #[prost(message, required, tag = "1")]
+    pub since: ::proto::MountId,
+    #[prost(uint64, required, tag = "2")]
+    pub read_errors: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub write_errors: u64,
+    #[prost(uint64, required, tag = "4")]
+    pub checksum_errors: u64,
+    #[prost(uint64, required, tag = "5")]
+    pub repaired_blocks: u64,
+    #[prost(uint64, required, tag = "6")]
+    pub scrub_passes: u64,
+    #[prost(uint64, required, tag = "7")]
+    pub scrub_findings: u64,
+}
+impl ::prost::Name for DriveTotals {
+    const NAME: &'static str = "DriveTotals";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DriveTotals".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DriveTotals".into()
+    }
+}
+/// The `JobRow.work` of a scrub.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ScrubJob {
+    /// The whole drive.
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+}
+impl ::prost::Name for ScrubJob {
+    const NAME: &'static str = "ScrubJob";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ScrubJob".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ScrubJob".into()
+    }
+}
 /// The usage level of a drive, and since when it has had it.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct Filled {
@@ -1911,6 +1985,79 @@ impl ::prost::Name for DriveIdentified {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.DriveIdentified".into()
+    }
+}
+/// Adds to the history of a drive or slice the amounts by which its totals have grown.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct DriveCounted {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+    #[prost(message, required, tag = "2")]
+    pub totals: DriveTotals,
+}
+impl ::prost::Name for DriveCounted {
+    const NAME: &'static str = "DriveCounted";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DriveCounted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DriveCounted".into()
+    }
+}
+/// Resets the errors of all slices of a drive.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct DriveErrorsClear {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+}
+impl ::prost::Name for DriveErrorsClear {
+    const NAME: &'static str = "DriveErrorsClear";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DriveErrorsClear".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DriveErrorsClear".into()
+    }
+}
+/// Starts a job that scrubs all slices of a drive, unless there is one.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ScrubStart {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+}
+impl ::prost::Name for ScrubStart {
+    const NAME: &'static str = "ScrubStart";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ScrubStart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ScrubStart".into()
+    }
+}
+/// Records that a drive or slice has completed the pass for a job. The last slice ends the job.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ScrubEnded {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+    #[prost(message, required, tag = "2")]
+    pub job: ::proto::JobId,
+    #[prost(uint64, required, tag = "3")]
+    pub bad_blocks: u64,
+    /// As in `DriveCounted`. The errors that the pass has found are thus visible as soon as the job is done.
+    #[prost(message, required, tag = "4")]
+    pub totals: DriveTotals,
+}
+impl ::prost::Name for ScrubEnded {
+    const NAME: &'static str = "ScrubEnded";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ScrubEnded".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ScrubEnded".into()
     }
 }
 /// Records bad blocks in the event log.

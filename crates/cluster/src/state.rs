@@ -22,8 +22,8 @@ use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
 use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
 use crate::stored::{
-    Acceptance, AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DrivePlacement, FoundDrop,
-    FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery,
+    Acceptance, AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DriveHistory, DrivePlacement,
+    FoundDrop, FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery,
     RemovedDrive, RewindPoint, ScheduleRun, Settings, StalenessPage, Trashed, UnnamedSnapshots, Unswept,
     Volume, VolumePlacement,
 };
@@ -71,6 +71,7 @@ schema::tables! {
         /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
         pub(crate) pending_lists: ItemTable<(DriveId, BranchId), CommitIndex>,
         pub(crate) damage: Table<BranchId, Damage>,
+        pub(crate) drive_histories: Table<DriveId, DriveHistory>,
         /// Since when each stale replica has been stale, by branch and page of chunks.
         pub(crate) staleness: Table<(BranchId, u32), StalenessPage>,
         pub(crate) acceptances: Table<VolumeId, Acceptance>,

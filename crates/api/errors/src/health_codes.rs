@@ -111,6 +111,11 @@ health_codes! {
     /// drive, and the node's log and kernel log give the reason.
     DRIVE_DOWN "Drive has failed"
 
+    /// The drive has failed reads or writes, or has returned corrupt data. blockd repairs each block of which another
+    /// replica has an intact copy, but the warning stays until you have judged the drive. `blockctl drive scrub DRIVE`
+    /// checks all its data. Replace the drive if the counts grow. Otherwise run `blockctl drive clear DRIVE`.
+    DRIVE_ERRORS "Drive has had errors"
+
     /// The device's own SMART assessment predicts a failure. It still works, so retire it now: add a
     /// replacement with `blockctl drive add`, and run `blockctl drive drain DRIVE` and `blockctl drive remove DRIVE`.
     DRIVE_FAILING "Drive predicts its own failure"

@@ -1748,6 +1748,8 @@ pub enum JobKind {
     Replace = 25,
     /// Returns a volume to a snapshot or a backup, and verifies the result.
     Recover = 26,
+    /// Verifies all data on a drive.
+    Scrub = 27,
 }
 impl JobKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1783,6 +1785,7 @@ impl JobKind {
             Self::FireDrill => "JOB_KIND_FIRE_DRILL",
             Self::Replace => "JOB_KIND_REPLACE",
             Self::Recover => "JOB_KIND_RECOVER",
+            Self::Scrub => "JOB_KIND_SCRUB",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1815,6 +1818,7 @@ impl JobKind {
             "JOB_KIND_FIRE_DRILL" => Some(Self::FireDrill),
             "JOB_KIND_REPLACE" => Some(Self::Replace),
             "JOB_KIND_RECOVER" => Some(Self::Recover),
+            "JOB_KIND_SCRUB" => Some(Self::Scrub),
             _ => None,
         }
     }
@@ -3148,6 +3152,12 @@ pub struct Drive {
     /// Progress of the current scrub pass in percent, if known.
     #[prost(uint32, optional, tag = "31")]
     pub scrub_percent: ::core::option::Option<u32>,
+    /// The errors since an administrator last cleared them. Unset if there were none.
+    #[prost(message, optional, tag = "540")]
+    pub errors: ::core::option::Option<DriveErrors>,
+    /// The latest complete scrub pass. Unset until the first one ends.
+    #[prost(message, optional, tag = "541")]
+    pub last_scrub: ::core::option::Option<ScrubResult>,
     /// Name of the drive's pool.
     #[prost(string, tag = "185")]
     pub pool: ::prost::alloc::string::String,
@@ -3176,6 +3186,58 @@ impl ::prost::Name for Drive {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Drive".into()
+    }
+}
+/// The errors of a drive.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DriveErrors {
+    /// Number of reads that the device has failed or never completed.
+    #[prost(uint64, tag = "1")]
+    pub read: u64,
+    /// Number of writes and flushes that the device has failed or never completed.
+    #[prost(uint64, tag = "2")]
+    pub write: u64,
+    /// Number of blocks that did not match their checksums.
+    #[prost(uint64, tag = "3")]
+    pub checksum: u64,
+    /// Number of bad blocks that were rewritten from other replicas.
+    #[prost(uint64, tag = "4")]
+    pub repaired_blocks: u64,
+    /// When the first error was recorded, in Unix milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub first_ms: u64,
+    /// When the latest error was recorded, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub last_ms: u64,
+}
+impl ::prost::Name for DriveErrors {
+    const NAME: &'static str = "DriveErrors";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveErrors".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveErrors".into()
+    }
+}
+/// The result of a scrub pass.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubResult {
+    /// When the pass ended, in Unix milliseconds. For a drive with several slices, this is the earliest of their times.
+    #[prost(uint64, tag = "1")]
+    pub ended_ms: u64,
+    /// Number of bad blocks that the pass has found.
+    #[prost(uint64, tag = "2")]
+    pub bad_blocks: u64,
+}
+impl ::prost::Name for ScrubResult {
+    const NAME: &'static str = "ScrubResult";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ScrubResult".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ScrubResult".into()
     }
 }
 /// A part of a drive that has its own journal, and that one shard serves.
@@ -3228,6 +3290,46 @@ impl ::prost::Name for DrainDriveRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.DrainDriveRequest".into()
+    }
+}
+/// Request of the `ScrubDrive` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ScrubDriveRequest {
+    const NAME: &'static str = "ScrubDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ScrubDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ScrubDriveRequest".into()
+    }
+}
+/// Request of the `ClearDriveErrors` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearDriveErrorsRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ClearDriveErrorsRequest {
+    const NAME: &'static str = "ClearDriveErrorsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ClearDriveErrorsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ClearDriveErrorsRequest".into()
     }
 }
 /// Request of the `RemoveDrive` call.

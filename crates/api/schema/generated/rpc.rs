@@ -16,6 +16,8 @@ method!(AddDrive, AddDriveToNodeRequest, Done);
 method!(ListDrives, ListDrivesRequest, Drives);
 method!(ShowDrive, ShowDriveRequest, Drive);
 method!(DrainDrive, DrainDriveRequest, DrainResponse);
+method!(ScrubDrive, ScrubDriveRequest, Job);
+method!(ClearDriveErrors, ClearDriveErrorsRequest, Done);
 method!(GrowDrive, GrowDriveRequest, DriveGrowth);
 method!(ListDevices, ListDevicesRequest, HostDevices);
 method!(AddDevice, AddDeviceRequest, DeviceAdded);

@@ -125,6 +125,16 @@ impl v1::Node {
     }
 }
 
+impl fmt::Display for v1::DriveErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let repaired = text_if(
+            self.repaired_blocks > 0,
+            format!(" ({} repaired)", count(self.repaired_blocks, "block")),
+        );
+        write!(f, "{} read, {} write, {} checksum{repaired}", self.read, self.write, self.checksum)
+    }
+}
+
 impl v1::Volume {
     /// Sets the space that one copy occupies, and limits the remaining resync to that much per missing copy. A session
     /// counts a chunk in full until it has compared it, although most of a thin volume is empty.

@@ -264,6 +264,21 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/DrainDrive", request.into_request()).await
         }
+        /// Starts a job that verifies all data on a drive, or returns the job that is already doing so. The job is done even
+        /// if it finds bad blocks.
+        pub async fn scrub_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ScrubDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ScrubDrive", request.into_request()).await
+        }
+        /// Resets the error counts of a drive, which ends the warning `DRIVE_ERRORS`.
+        pub async fn clear_drive_errors(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClearDriveErrorsRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ClearDriveErrors", request.into_request()).await
+        }
         /// Makes a drive use the space that was added to its device, while it keeps serving. The call is idempotent, and
         /// repeating it completes a growth that was interrupted.
         pub async fn grow_drive(

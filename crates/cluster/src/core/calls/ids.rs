@@ -62,6 +62,8 @@ pub struct Caller {
 pub(crate) enum ProposalKey {
     Node(NodeId),
     Drive(proto::DriveId),
+    /// A change of the drive's errors or scrubs.
+    DriveHistory(proto::DriveId),
     Branch(proto::BranchId),
     Seal(proto::BranchId),
     /// The drives' acknowledgements of retention lists.

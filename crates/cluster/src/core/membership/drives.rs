@@ -139,12 +139,14 @@ impl MetaState {
 
     /// Removes a whole drive with all its slices.
     pub(super) fn remove_drive(&mut self, at: u64, id: DriveId) {
+        self.stop_scrub(at, id, JobState::Aborted);
         for slice in Vec::from_iter(self.slices_of(id)) {
             self.end_move(at, MoveKind::DrainDrive(slice), JobState::Done);
             self.forget_garbage(slice, RemovedDrive { removed_ms: at });
             self.drop_drive_lists(slice);
             self.forget_inventory(slice);
             self.forget_drive_pool(slice);
+            self.drive_histories.remove(&slice);
             self.drives.remove(&slice);
             self.removed.insert(slice, RemovedDrive { removed_ms: at });
         }

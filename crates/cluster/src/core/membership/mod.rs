@@ -3,6 +3,7 @@
 mod calls;
 mod corruption;
 mod demotion;
+mod drive_errors;
 mod drive_move;
 pub(super) mod drives;
 pub mod flapping;
@@ -12,6 +13,7 @@ pub(crate) mod nodes;
 pub(crate) mod reports;
 pub(crate) mod rollback;
 mod rows;
+mod scrub;
 mod settings;
 pub(crate) mod slices;
 pub(crate) mod succession;
@@ -53,4 +55,6 @@ pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<LevelRaise>();
     registry.command::<CorruptionReported>();
     calls::register(registry);
+    drive_errors::register(registry);
+    scrub::register(registry);
 }

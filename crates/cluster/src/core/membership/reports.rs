@@ -114,6 +114,8 @@ impl Core {
                 .drive(drive.node, id)
                 .filter(|s| s.serving)
                 .map(|s| s.scrub_percent.into()),
+            errors: state.drive_errors(id),
+            last_scrub: state.last_scrub(id),
             pool: state.pool_of(id).to_owned(),
             media: state.media_of(id).unwrap_or_default().into(),
             slices: Vec::new(),

@@ -81,6 +81,7 @@ impl Core {
         self.resyncs.record_heartbeat(state, &sessions);
         self.pace_rebuilds(state, node, rebuild_cost);
         self.note_corruption(&drives);
+        self.note_drive_health(state, node, &drives);
         self.note_uncompared(&drives);
         let reaches = reachable.into_iter().collect();
         let flush_latencies = flush_latencies.into_iter().collect();

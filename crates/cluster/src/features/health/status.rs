@@ -75,6 +75,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     checks.extend(failed_drill_checks(state));
     core.clone_checks(state, &mut checks);
     drive_checks(core, state, &conditions, &placements, &mut checks);
+    checks.extend(state.whole_drives().filter_map(|drive| error_check(core, state, drive)));
     growth_checks(core, state, &mut checks);
     report_checks(core, state, &mut checks);
     core.comparison_checks(state, &mut checks);
@@ -278,6 +279,23 @@ fn node_checks(
     }
 }
 
+/// Warns of a drive's errors. No other problem hides this check, or every restart of the node would seem to end it.
+fn error_check(core: &Core, state: &MetaState, drive: DriveId) -> Option<HealthCheck> {
+    let errors = state.drive_errors(drive)?;
+    let node = state.node_name(state.drives()[&drive].node);
+    let mut text =
+        format!("Drive {drive} on node {node}{} has had errors: {errors}", state.hardware_note(drive));
+    if state.slices_of(drive).any(|slice| !core.bad_blocks_on(state, slice).is_empty()) {
+        text += "; some blocks are still bad";
+    }
+    let action = format!(
+        "check the rest of it with `blockctl drive scrub {drive}`, and replace it if the errors grow; \
+         otherwise run `blockctl drive clear {drive}`"
+    );
+    let check = HealthCheck::warning(health_codes::DRIVE_ERRORS, text, action);
+    Some(HealthCheck { since_ms: Some(errors.first_ms), ..check.about(ProblemSubject::of_drive(drive)) })
+}
+
 /// Adds a check for each drive whose device has been enlarged.
 fn growth_checks(core: &Core, state: &MetaState, checks: &mut Vec<HealthCheck>) {
     for (id, drive) in state.drives().iter().filter(|(id, _)| core.grown_by(state, **id) > 0) {
@@ -355,7 +373,7 @@ fn drive_checks(
             let text = format!("{name} {verb} {percent}% full");
             let check = fill_check(text, fill.level(), state.settings().full_percent);
             HealthCheck { since_ms: Some(fill.since_ms), ..check }
-        } else if core.may_have_repairs(state, *id) {
+        } else if core.may_have_repairs(state, *id) && state.drive_errors(whole).is_none() {
             let action = "blockd rewrites each block of which another replica has an intact copy";
             HealthCheck::warning(health_codes::DRIVE_BAD_BLOCKS, format!("{name} has bad blocks"), action)
         } else {

@@ -15,8 +15,8 @@ use crate::core::membership::nodes::no_node;
 use crate::features::access::{Host, find_host};
 use crate::registry::{Context, Registry, View};
 use crate::stored::{
-    Balance, DriveAdd, DriveRemove, DriveRetire, HostRemove, NodeAdd, NodeAdded, NodeDrain, NodeMaintenance,
-    NodeReadmit, NodeRename,
+    Balance, DriveAdd, DriveErrorsClear, DriveRemove, DriveRetire, HostRemove, NodeAdd, NodeAdded, NodeDrain,
+    NodeMaintenance, NodeReadmit, NodeRename, ScrubStart,
 };
 use proto::{DriveId, NodeId, PublicKeyId};
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -37,6 +37,8 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.read(rpc::ShowDrive, show_drive);
     registry.change(rpc::AddDrive, add_drive, finish::done);
     registry.change(rpc::DrainDrive, drain_drive, finish::drain);
+    registry.change(rpc::ScrubDrive, scrub_drive, finish::job);
+    registry.change(rpc::ClearDriveErrors, clear_drive_errors, finish::done);
     registry.change(rpc::RemoveDrive, remove_drive, finish::done);
     registry.change(rpc::Balance, balance, finish::job);
 }
@@ -174,6 +176,24 @@ fn drain_drive(
     request: v1::DrainDriveRequest,
 ) -> Result<Reply<v1::DrainResponse>> {
     Ok(Reply::propose(DriveRetire { drive: DriveId(request.drive), retire: request.drain }))
+}
+
+fn scrub_drive(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::ScrubDriveRequest,
+) -> Result<Reply<v1::Job>> {
+    Ok(Reply::propose(ScrubStart { drive: DriveId(request.drive) }))
+}
+
+fn clear_drive_errors(
+    _: &mut Leader,
+    _: &mut Context,
+    _: &Call,
+    request: v1::ClearDriveErrorsRequest,
+) -> Result<Reply<v1::Done>> {
+    Ok(Reply::propose(DriveErrorsClear { drive: DriveId(request.drive) }))
 }
 
 fn remove_drive(

@@ -59,6 +59,46 @@ fn a_loss_outlasts_restarts_and_ends_when_its_last_block_is_overwritten() {
     cluster.wait_for(Span::secs(10), |cluster| cluster.store(1).damage_reports().is_empty());
 }
 
+fn start_scrub(cluster: &mut Cluster, node: u32) {
+    cluster.metad.apply(stored::ScrubStart { drive: drive_of(node) });
+}
+
+fn wait_for_jobs(cluster: &mut Cluster) {
+    cluster.wait_for(Span::secs(120), |cluster| cluster.metad.state.pending_jobs().next().is_none());
+}
+
+#[test]
+fn a_scrub_job_survives_a_restart_and_blames_only_the_corrupt_drive() {
+    let (mut cluster, branch) = with_written_block();
+    corrupt(&mut cluster, branch, 0, &[3]);
+    start_scrub(&mut cluster, 3);
+    start_scrub(&mut cluster, 2);
+    cluster.kill(2);
+    cluster.start(2);
+    wait_for_jobs(&mut cluster);
+    let state = &cluster.metad.state;
+    assert_eq!([2, 3].map(|node| state.last_scrub(drive_of(node)).unwrap().bad_blocks), [0, 1]);
+    let errors = [1, 2, 3].map(|node| state.drive_errors(drive_of(node)).map(|errors| errors.checksum));
+    assert_eq!(errors, [None, None, Some(1)]);
+}
+
+#[test]
+fn a_write_error_is_recorded_although_the_drive_was_mounted_again_before_metad_returned() {
+    let (mut cluster, _) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 300, Span::millis(300));
+    cluster.metad.set_leader(false);
+    cluster.break_drive(3);
+    load.run(&mut cluster, Span::millis(300));
+    cluster.wait_for(Span::secs(5), |cluster| !cluster.seen.drive_failures.is_empty());
+    cluster.host(3).media[0].restore_io();
+    cluster.add_drive(3, HANDLE_STRIDE);
+    cluster.wait_for(Span::secs(5), |cluster| !cluster.node(3).drives()[0].failed);
+    cluster.metad.set_leader(true);
+    cluster.wait_for(Span::secs(10), |cluster| {
+        cluster.metad.state.drive_errors(drive_of(3)).is_some_and(|errors| errors.write == 1)
+    });
+}
+
 #[test]
 fn the_scrub_finds_a_loss_in_a_detached_volume() {
     let (mut cluster, branch) = with_written_block();

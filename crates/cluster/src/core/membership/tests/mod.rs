@@ -2,6 +2,7 @@
 
 mod corruption;
 mod demotion_costs;
+mod drive_errors;
 mod drive_usage;
 mod flapping;
 pub(crate) mod maintenance;

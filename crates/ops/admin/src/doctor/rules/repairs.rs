@@ -47,6 +47,7 @@ fn kind(finding: &Finding) -> RepairKind {
         ) => RepairKind::AddDrive,
         (
             codes::DRIVE_DOWN
+            | codes::DRIVE_ERRORS
             | codes::DRIVE_FAILING
             | codes::DRIVE_MEDIA_ERRORS
             | codes::DRIVE_ROLLED_BACK
