@@ -2765,9 +2765,12 @@ pub struct Damage {
     /// When the first of them was recorded, in Unix milliseconds.
     #[prost(uint64, required, tag = "1")]
     pub since_ms: u64,
-    /// At least one run, in ascending order.
+    /// The blocks that are known exactly, in ascending order.
     #[prost(message, repeated, tag = "2")]
     pub runs: ::prost::alloc::vec::Vec<::proto::control::damage::BadRun>,
+    /// For each chunk that may have lost more than `runs` lists, a region that encloses all its losses, in ascending order.
+    #[prost(message, repeated, tag = "3")]
+    pub regions: ::prost::alloc::vec::Vec<::proto::control::damage::BadRun>,
 }
 impl ::prost::Name for Damage {
     const NAME: &'static str = "Damage";
@@ -2944,6 +2947,8 @@ pub struct DamageSet {
     pub branch: ::proto::BranchId,
     #[prost(message, repeated, tag = "2")]
     pub runs: ::prost::alloc::vec::Vec<::proto::control::damage::BadRun>,
+    #[prost(message, repeated, tag = "3")]
+    pub regions: ::prost::alloc::vec::Vec<::proto::control::damage::BadRun>,
 }
 impl ::prost::Name for DamageSet {
     const NAME: &'static str = "DamageSet";

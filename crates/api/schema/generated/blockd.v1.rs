@@ -6114,6 +6114,9 @@ pub struct RewindHistory {
     /// The minutes that exist, in the order in which they were recorded.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<MinuteRange>,
+    /// Those of the minutes that have lost data.
+    #[prost(message, repeated, tag = "6")]
+    pub damaged: ::prost::alloc::vec::Vec<MinuteRange>,
     /// The volumes of its rewind group, including itself. Empty if it has no group.
     #[prost(string, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -6975,6 +6978,9 @@ pub struct Volume {
     /// Number of unrepaired bad blocks, summed over all drives.
     #[prost(uint64, tag = "60")]
     pub bad_blocks: u64,
+    /// The data that no replica can read. Unset if neither the volume nor any of its earlier states has lost any.
+    #[prost(message, optional, tag = "540")]
+    pub lost_data: ::core::option::Option<LostData>,
     /// The migration that is permitted and has not begun, if any.
     #[prost(message, optional, tag = "110")]
     pub migration: ::core::option::Option<Migration>,
@@ -7364,6 +7370,58 @@ impl ::prost::Name for CloneVolumeRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.CloneVolumeRequest".into()
+    }
+}
+/// The data that a volume and its earlier states have lost, as far as reads and scrubs have found it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LostData {
+    /// The losses in the current contents.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<LostRange>,
+    /// The further losses that only earlier states have.
+    #[prost(message, repeated, tag = "2")]
+    pub earlier_ranges: ::prost::alloc::vec::Vec<LostRange>,
+    /// The snapshots that have lost data, as `VOLUME@SNAPSHOT`.
+    #[prost(string, repeated, tag = "3")]
+    pub snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of rewind points that have lost data. `RewindHistory` has their minutes.
+    #[prost(uint64, tag = "4")]
+    pub rewind_points: u64,
+    /// The best way back, with its command.
+    #[prost(string, tag = "5")]
+    pub advice: ::prost::alloc::string::String,
+}
+impl ::prost::Name for LostData {
+    const NAME: &'static str = "LostData";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LostData".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LostData".into()
+    }
+}
+/// Consecutive bytes of a volume that are lost.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostRange {
+    /// The position of the first byte in the volume.
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// Length in bytes.
+    #[prost(uint64, tag = "2")]
+    pub length: u64,
+    /// If true, the range encloses more damage than can be listed, and parts of it may be intact. It can overlap other ranges.
+    #[prost(bool, tag = "3")]
+    pub partial: bool,
+}
+impl ::prost::Name for LostRange {
+    const NAME: &'static str = "LostRange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LostRange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LostRange".into()
     }
 }
 /// Request of the `RollbackVolume` call.

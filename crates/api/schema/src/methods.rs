@@ -4,7 +4,7 @@ use crate::roles::{Callers, Principal, Rights};
 use crate::rows::Problem;
 use crate::v1::{self, ErrorDetail, NodeState, SnapshotName};
 use errors::{ErrorCode, Failure, exit};
-use proto::text::{approximate_duration, count, drive_id, format_size, list, text_if};
+use proto::text::{approximate_duration, count, drive_id, exact_size, format_size, list, text_if};
 use std::fmt;
 use std::str::FromStr;
 
@@ -132,6 +132,13 @@ impl fmt::Display for v1::DriveErrors {
             format!(" ({} repaired)", count(self.repaired_blocks, "block")),
         );
         write!(f, "{} read, {} write, {} checksum{repaired}", self.read, self.write, self.checksum)
+    }
+}
+
+impl fmt::Display for v1::LostRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let extent = text_if(self.partial, "parts of ");
+        write!(f, "{extent}{} at byte {}", exact_size(self.length), self.offset)
     }
 }
 

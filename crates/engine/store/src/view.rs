@@ -436,13 +436,18 @@ impl Store {
         self.scrubber.requested()
     }
 
+    /// Returns whether a scrub pass has begun and ended since the mount.
+    pub fn is_scrubbed(&self) -> bool {
+        self.reporter.untracked.is_complete()
+    }
+
     /// Returns the number of known bad blocks per branch, sorted by branch.
     pub fn damage(&self) -> Vec<BadBlockCount> {
         self.cx.replayed().map_or_else(Vec::new, |disk| self.reporter.damage(disk))
     }
     /// Returns the positions of the known bad blocks, and the answers to metad's queries.
     pub fn damage_reports(&self) -> BTreeMap<BranchId, DamageReport> {
-        self.cx.replayed().map(|disk| self.survey.reports(disk)).unwrap_or_default()
+        self.cx.replayed().map(|disk| self.survey.reports(disk, &self.reporter.untracked)).unwrap_or_default()
     }
     /// Returns true if no work is in flight or pending, and a checkpoint has emptied the journal.
     pub fn is_idle(&self) -> bool {

@@ -5,13 +5,17 @@
 use crate::checksum::xxh3;
 use crate::{BlockRange, BranchId, ChunkIndex, Generation};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Consecutive blocks of a branch that are unreadable in a range of its views.
+///
+/// Damage that is too large to list is summarized as one *region* per chunk. A region is a run that encloses all of the
+/// damage, and may contain intact blocks and views too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct BadRun {
     /// The chunk that contains the blocks.
     pub chunk: ChunkIndex,
-    /// At most [`BadRun::BLOCKS_MAX`] blocks.
+    /// At most [`BadRun::BLOCKS_MAX`] blocks, except in a region.
     pub blocks: BlockRange,
     /// The generation that wrote the blocks, or [`BadRun::INHERITED`].
     pub from: Generation,
@@ -48,11 +52,30 @@ impl BadRun {
         (self.chunk == other.chunk && count > 0 && from < until).then_some(run)
     }
 
+    /// Returns the smallest region that contains both runs, which must be of one chunk.
+    pub fn enclose(self, other: BadRun) -> BadRun {
+        let end_of = |run: BadRun| run.blocks.first.saturating_add(run.blocks.count);
+        let first = self.blocks.first.min(other.blocks.first);
+        BadRun {
+            chunk: self.chunk,
+            blocks: BlockRange::new(first, end_of(self).max(end_of(other)) - first),
+            from: self.from.min(other.from),
+            until: self.until.max(other.until),
+        }
+    }
+
+    /// Creates or extends the region under `key`, so that it contains this run.
+    pub fn add_to<K: Ord>(self, regions: &mut BTreeMap<K, BadRun>, key: K) {
+        regions.entry(key).and_modify(|region| *region = region.enclose(self)).or_insert(self);
+    }
+
     /// Shortens a list to `limit` runs, and sorts it. The runs of the head are kept first, because a guest reads them.
-    pub fn truncate(runs: &mut Vec<BadRun>, limit: usize) {
+    /// Returns the runs that were removed.
+    pub fn truncate(runs: &mut Vec<BadRun>, limit: usize) -> Vec<BadRun> {
         runs.sort_by_key(|run| (!run.is_current(), *run));
-        runs.truncate(limit);
+        let removed = runs.split_off(limit.min(runs.len()));
         runs.sort();
+        removed
     }
 }
 
@@ -81,4 +104,6 @@ pub struct DamageReport {
     pub answers: Option<u64>,
     /// The blocks, in ascending order.
     pub runs: Vec<BadRun>,
+    /// The regions of the bad blocks that the drive had no room to track, in ascending order.
+    pub regions: Vec<BadRun>,
 }

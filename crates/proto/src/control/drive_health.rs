@@ -55,4 +55,6 @@ pub struct DriveHealth {
     pub counts: DriveCounts,
     /// The state of the latest [`WatchUpdate::ScrubJob`](super::WatchUpdate::ScrubJob) in this mount.
     pub requested_scrub: Option<RequestedScrub>,
+    /// Whether this mount has scrubbed all data, so that its damage reports omit nothing that an earlier one knew.
+    pub is_scrubbed: bool,
 }

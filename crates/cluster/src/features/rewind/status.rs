@@ -4,6 +4,7 @@ use super::commands::{history, rewind_window_ms};
 use super::lookup::{group_members, histories_on};
 use super::recorder::history_obstacle;
 use crate::registry::View;
+use crate::stored::RewindPoint;
 use errors::health_codes;
 use proto::VolumeId;
 use proto::text::{abbreviate, count};
@@ -20,11 +21,12 @@ const MISSED_MAX: u32 = 10;
 pub(crate) fn history_view(view: &View, volume: VolumeId) -> Option<v1::RewindHistory> {
     let state = view.state;
     let recorder = &view.features.rewind.recorder;
-    let mut ranges: Vec<v1::MinuteRange> = Vec::new();
-    for (_, point) in history(state, volume) {
-        match ranges.last_mut() {
-            Some(range) if range.last_ms + MINUTE == point.first_ms => range.last_ms = point.last_ms,
-            _ => ranges.push(v1::MinuteRange { first_ms: point.first_ms, last_ms: point.last_ms }),
+    let mut ranges = Vec::new();
+    let mut damaged = Vec::new();
+    for (key, point) in history(state, volume) {
+        add_minutes(&mut ranges, &point);
+        if state.is_view_damaged(key) {
+            add_minutes(&mut damaged, &point);
         }
     }
     let window_ms = rewind_window_ms(state, volume);
@@ -38,7 +40,14 @@ pub(crate) fn history_view(view: &View, volume: VolumeId) -> Option<v1::RewindHi
     } else {
         String::new()
     };
-    Some(v1::RewindHistory { window_ms, ranges, members, problem, used: None })
+    Some(v1::RewindHistory { window_ms, ranges, damaged, members, problem, used: None })
+}
+
+fn add_minutes(ranges: &mut Vec<v1::MinuteRange>, point: &RewindPoint) {
+    match ranges.last_mut() {
+        Some(range) if range.last_ms + MINUTE == point.first_ms => range.last_ms = point.last_ms,
+        _ => ranges.push(v1::MinuteRange { first_ms: point.first_ms, last_ms: point.last_ms }),
+    }
 }
 
 /// Adds the warnings `REWIND_AT_RISK` and `REWIND_INTERRUPTED`.

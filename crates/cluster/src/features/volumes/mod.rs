@@ -7,6 +7,7 @@ mod commands;
 mod create;
 mod eviction;
 mod flatten;
+pub(crate) mod lost_data;
 mod recover;
 mod settings;
 mod shrink;

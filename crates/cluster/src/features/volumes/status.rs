@@ -127,6 +127,7 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         created_by_job: projects::catalog_entry(state, id).and_then(|entry| entry.created_by_job.clone()),
         // metad adds this from the nodes' reports.
         used: None,
+        lost_data: super::lost_data::describe(view, id),
         bad_blocks: view.core.bad_block_count(state, volume.branch),
     }
 }

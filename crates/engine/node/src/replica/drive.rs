@@ -609,6 +609,7 @@ impl Drive {
             since: self.earlier_health.map_or(self.params.mount_id, |earlier| earlier.since),
             counts: self.earlier_health.unwrap_or_default().counts + self.store.counts(),
             requested_scrub: self.store.requested_scrub(),
+            is_scrubbed: self.store.is_scrubbed(),
         }
     }
 

@@ -110,6 +110,41 @@ fn the_scrub_finds_a_loss_in_a_detached_volume() {
     assert!(errors(&mut cluster).is_empty());
 }
 
+/// A store tracks 16,640 bad blocks of one branch, which is 65 MiB.
+#[test]
+fn a_loss_that_is_too_large_to_track_is_named_in_full_until_a_scrub_finds_it_healed() {
+    const MIB: u64 = 1 << 20;
+    const LOST_MIB: u32 = 70;
+    let mut cluster = Cluster::with_drive_size(1, 256 * MIB);
+    cluster.run(Span::millis(300));
+    let class = stored::Class { copies: 1, min_in_sync: 1, ..Default::default() };
+    let branch = cluster.metad.create_with("v", 80 * MIB, &[1], class);
+    wait_created(&mut cluster, branch, 1);
+    cluster.open(1, 1, "v");
+    let data = vec![1; 1 << 20];
+    (0..LOST_MIB).for_each(|mib| cluster.write(1, 1, u64::from(mib) * MIB, &data));
+    cluster.wait_for(Span::secs(120), |cluster| cluster.store(1).is_idle());
+    for block in 0..LOST_MIB * 256 {
+        let offset = cluster.store(1).data_offset(branch, ChunkIndex(block / 4096), block % 4096).unwrap();
+        cluster.host(1).media[0].flip_bit(offset, 5);
+    }
+    start_scrub(&mut cluster, 1);
+    wait_for_jobs(&mut cluster);
+    cluster.wait_for(Span::secs(30), |cluster| {
+        let state = &cluster.metad.state;
+        let regions = state.lost_regions(branch);
+        let runs = state.lost_runs(branch).iter();
+        let outside = runs.filter(|run| regions.iter().all(|region| region.chunk != run.chunk));
+        outside.chain(regions).map(|run| run.blocks.count).sum::<u32>() == LOST_MIB * 256
+    });
+
+    (0..LOST_MIB).for_each(|mib| cluster.write(1, 1, u64::from(mib) * MIB, &data));
+    cluster.wait_for(Span::secs(30), |cluster| cluster.metad.state.lost_runs(branch).is_empty());
+    assert_eq!(errors(&mut cluster), ["VOLUME_DAMAGED"]);
+    start_scrub(&mut cluster, 1);
+    wait_damaged(&mut cluster, branch, false);
+}
+
 #[test]
 fn different_bad_blocks_on_all_replicas_are_no_loss() {
     let (mut cluster, branch) = with_guest(3, 1);

@@ -8,6 +8,7 @@
 //! A repair never changes content: it is admitted only for a block that is known to be bad, and only with data that
 //! matches the stored checksum. See `docs/internals/consistency.md#corruption-and-repair`.
 
+use crate::background::damage::Untracked;
 use crate::context::{Context, Phase};
 use crate::event::{Effect, Notice};
 use crate::format::slot::ReplicaRecord;
@@ -22,7 +23,7 @@ use proto::record::Checksum;
 use proto::{BranchId, Span, Time};
 use std::collections::BTreeMap;
 
-/// Maximum bad blocks tracked. Later reads or scrub passes find any others again.
+/// Maximum bad blocks tracked. Of any others, only the regions are kept, until a read or a scrub finds them again.
 const MAX_TRACKED: usize = 16_384;
 /// The blocks that each branch may add beyond that limit. Lost blocks stay tracked, so one ruined volume would
 /// otherwise keep the bad blocks of all others from being reported and repaired.
@@ -57,6 +58,7 @@ pub(crate) struct BadBlockReporter {
     /// Blocks to report at `unreported_due`, independently of the reminders.
     unreported: Vec<BlockAddress>,
     unreported_due: Time,
+    pub untracked: Untracked,
     found: u64,
     /// When a block was last repaired, or found while there was no backlog.
     progress_at: Time,
@@ -120,6 +122,7 @@ impl BadBlockReporter {
         let is_full = disk.bad_blocks.len() >= MAX_TRACKED;
         let excess = self.reminders.get(&branch).map_or(0, |reminder| reminder.excess) + usize::from(is_full);
         if excess > RESERVED_PER_BRANCH {
+            self.untracked.add(disk, layer, block);
             return true;
         }
         disk.bad_blocks.insert((layer, block), checksum);

@@ -6,17 +6,61 @@
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Phase};
-use crate::ids::ReplicaIndex;
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
 use crate::state::Disk;
 use proto::control::damage::{BadRun, DamageQuery, DamageReport};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::View;
-use proto::{BlockRange, BranchId, Generation};
+use proto::{BlockRange, BranchId, ChunkIndex, Generation};
 use std::collections::BTreeMap;
 
 /// The most inherited runs in one report. Each clone of a damaged template adds its report to every heartbeat.
 const INHERITED_RUNS_MAX: usize = 32;
+
+/// The regions of the bad blocks that the store had no room to track.
+///
+/// A write cannot shrink a region, because the blocks in it are unknown. Each whole scrub pass replaces the regions instead.
+#[derive(Default)]
+pub(crate) struct Untracked {
+    regions: BTreeMap<(BranchId, ChunkIndex), BadRun>,
+    /// The regions that were found since the current pass began. `None` if it began before the mount.
+    in_pass: Option<BTreeMap<(BranchId, ChunkIndex), BadRun>>,
+    is_complete: bool,
+}
+
+impl Untracked {
+    pub fn add(&mut self, disk: &Disk, layer: LayerId, block: u32) {
+        let Some(owner) = disk.live_owner(layer) else { return };
+        let entry = disk.table.get(layer);
+        let run = BadRun {
+            chunk: owner.chunk,
+            blocks: BlockRange::new(entry.chunk_block(block), 1),
+            from: entry.generation,
+            until: overwrites(disk, entry.replica, entry.extent.into(), entry.generation)[block as usize],
+        };
+        run.add_to(&mut self.regions, (owner.branch, owner.chunk));
+        if let Some(in_pass) = &mut self.in_pass {
+            run.add_to(in_pass, (owner.branch, owner.chunk));
+        }
+    }
+
+    pub fn on_pass_begun(&mut self) {
+        self.in_pass = Some(BTreeMap::new());
+    }
+
+    pub fn on_pass_ended(&mut self) {
+        if let Some(found) = self.in_pass.take() {
+            self.regions = found;
+            self.is_complete = true;
+        }
+    }
+
+    /// Returns whether a whole pass has ended since the mount.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+}
 
 struct Query {
     digest: u64,
@@ -67,7 +111,7 @@ impl DamageSurvey {
     }
 
     /// Returns a report for each branch that has bad blocks or an answered query.
-    pub fn reports(&self, disk: &Disk) -> BTreeMap<BranchId, DamageReport> {
+    pub fn reports(&self, disk: &Disk, untracked: &Untracked) -> BTreeMap<BranchId, DamageReport> {
         let mut reports = BTreeMap::<BranchId, DamageReport>::new();
         let bad_blocks = Vec::from_iter(disk.bad_blocks.keys().copied());
         for in_layer in bad_blocks.chunk_by(|a, b| a.0 == b.0) {
@@ -81,6 +125,11 @@ impl DamageSurvey {
                 from: entry.generation,
                 until: until[block as usize],
             }));
+        }
+        for (&(branch, chunk), region) in &untracked.regions {
+            if disk.records.replica_index(branch, chunk).is_some() {
+                reports.entry(branch).or_default().regions.push(*region);
+            }
         }
         for (branch, query) in &self.queries {
             if query.unread.is_empty() && self.reading != Some(*branch) {

@@ -129,13 +129,16 @@ impl Scrubber {
         if cx.phase != Phase::Running {
             return false;
         }
-        self.end_pass_if_read(cx);
+        self.end_pass_if_read(cx, reporter);
         if cx.now < self.deadline() {
             return false;
         }
         if self.is_fast() && reporter.is_backlogged(cx) {
             self.next_slice_at = cx.now + BACKLOG_PAUSE;
             return false;
+        }
+        if self.position == 0 {
+            reporter.untracked.on_pass_begun();
         }
         self.slice_began_at = cx.now;
         self.schedule_next_slice(cx);
@@ -159,16 +162,17 @@ impl Scrubber {
             }
         }
         self.is_last_slice = self.position == 0;
-        self.end_pass_if_read(cx);
+        self.end_pass_if_read(cx, reporter);
         self.position == 0
     }
 
-    fn end_pass_if_read(&mut self, cx: &mut Context) {
+    fn end_pass_if_read(&mut self, cx: &mut Context, reporter: &mut BadBlockReporter) {
         if !self.is_last_slice || self.in_flight > 0 {
             return;
         }
         self.is_last_slice = false;
         cx.counts.scrub_passes += 1;
+        reporter.untracked.on_pass_ended();
         if let Some(requested) = &mut self.requested {
             requested.has_ended = true;
             self.schedule_next_slice(cx);

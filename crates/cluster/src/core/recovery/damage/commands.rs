@@ -20,14 +20,19 @@ impl MetaState {
         self.damage.get(&branch).map_or(&[], |damage| &damage.runs)
     }
 
+    /// Returns the regions of the losses that are too large for [`MetaState::lost_runs`], in ascending order.
+    pub fn lost_regions(&self, branch: BranchId) -> &[BadRun] {
+        self.damage.get(&branch).map_or(&[], |damage| &damage.regions)
+    }
+
     /// Returns whether the head of the branch has lost blocks.
     pub fn is_damaged(&self, branch: BranchId) -> bool {
-        self.lost_runs(branch).iter().any(BadRun::is_current)
+        self.lost_runs(branch).iter().chain(self.lost_regions(branch)).any(BadRun::is_current)
     }
 
     /// Returns whether a snapshot or a rewind point has lost blocks.
     pub fn is_view_damaged(&self, (branch, generation): (BranchId, Generation)) -> bool {
-        self.lost_runs(branch).iter().any(|run| run.is_in(generation))
+        self.lost_runs(branch).iter().chain(self.lost_regions(branch)).any(|run| run.is_in(generation))
     }
 }
 
@@ -40,13 +45,13 @@ impl Apply for DamageSet {
 
     /// Replaces the lost blocks of a branch. Returns false if the branch has been erased.
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
-        let DamageSet { branch, ref runs } = *self;
+        let DamageSet { branch, ref runs, ref regions } = *self;
         if !state.branches.contains_key(&branch) {
             return false;
         }
         let since_ms = state.damage.remove(&branch).map_or(at, |old| old.since_ms);
-        if !runs.is_empty() {
-            state.damage.insert(branch, Damage { since_ms, runs: runs.clone() });
+        if !runs.is_empty() || !regions.is_empty() {
+            state.damage.insert(branch, Damage { since_ms, runs: runs.clone(), regions: regions.clone() });
         }
         true
     }

@@ -1,4 +1,4 @@
-//! Finds the blocks that are bad on every in-sync replica, records them, and reports them as health errors.
+//! Finds the blocks that are bad on every in-sync replica, and records them.
 //!
 //! Only evidence changes the record. A drive that is down, or that has not read the recorded blocks since its mount,
 //! neither adds a block nor removes one. See `docs/internals/consistency.md#lost-data`.
@@ -10,21 +10,29 @@ use crate::core::leader::Core;
 use crate::core::recovery::verify::stores;
 use crate::state::MetaState;
 use crate::stored::DamageSet;
-use errors::health_codes;
 use proto::control::damage::{BadRun, DamageQuery};
 use proto::control::{DriveStatus, WatchUpdate};
-use proto::limits::BLOCK;
-use proto::text::{abbreviate, count, format_size};
-use proto::{BranchId, ChunkIndex, DriveId, Generation, Span, VolumeId};
-use schema::v1::{Health, HealthCheck, ProblemSubject};
+use proto::{BranchId, ChunkIndex, DriveId, Generation, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
 /// The most runs that are recorded for one branch, which keeps its row near 16 KiB.
 const RUNS_MAX: usize = 1024;
+/// The most regions that are recorded for one branch. With the default chunk size, they cover 2 TiB.
+const REGIONS_MAX: usize = 8192;
 
-/// The unreadable blocks of one branch on each drive that has answered the current query.
-type Evidence<'a> = BTreeMap<DriveId, &'a [BadRun]>;
+/// The unreadable blocks of one branch on one drive.
+#[derive(Clone, Copy)]
+struct Findings<'a> {
+    runs: &'a [BadRun],
+    regions: &'a [BadRun],
+    /// Whether the drive has read all its data since its mount. Regions are too large for a query, so only such a
+    /// drive can show that one has healed.
+    is_scrubbed: bool,
+}
+
+/// The findings of each drive that has answered the current query.
+type Evidence<'a> = BTreeMap<DriveId, Findings<'a>>;
 
 impl Core {
     /// Sends the queries and updates the records. It needs no timer, because heartbeats bring all evidence.
@@ -46,23 +54,30 @@ impl Core {
                     continue;
                 }
                 if report.and_then(|report| report.answers) == digest {
-                    evidence.insert(status.drive, report.map_or(&[], |report| &report.runs));
+                    let findings = Findings {
+                        runs: report.map(|report| report.runs.as_slice()).unwrap_or_default(),
+                        regions: report.map(|report| report.regions.as_slice()).unwrap_or_default(),
+                        is_scrubbed: status.health.is_scrubbed,
+                    };
+                    evidence.insert(status.drive, findings);
                 } else if let Some(row) = state.drives().get(&status.drive) {
                     queries
                         .push((row.node, WatchUpdate::Damage { drive: status.drive, query: query.clone() }));
                 }
             }
-            let runs = lost_runs(state, branch, &evidence);
+            let record = next_record(state, branch, &evidence);
+            let differs =
+                record.runs != state.lost_runs(branch) || record.regions != state.lost_regions(branch);
             // The configurations of a frozen branch may be outdated.
-            if runs != state.lost_runs(branch) && !state.is_frozen(branch) {
-                changes.push((branch, runs));
+            if differs && !state.is_frozen(branch) {
+                changes.push(record);
             }
         }
         for (node, update) in queries {
             self.notify(node, update);
         }
-        for (branch, runs) in changes {
-            self.propose_internal(ProposalKey::Damage(branch), DamageSet { branch, runs }.into());
+        for record in changes {
+            self.propose_internal(ProposalKey::Damage(record.branch), record.into());
         }
     }
 }
@@ -91,21 +106,81 @@ fn query(state: &MetaState, branch: BranchId) -> DamageQuery {
     DamageQuery { branch, runs }
 }
 
-/// Returns the runs that the branch's record should contain.
+/// Returns the record that the branch should have.
+fn next_record(state: &MetaState, branch: BranchId, evidence: &Evidence) -> DamageSet {
+    let mut runs = lost_runs(state, branch, evidence);
+    let mut unlisted = BadRun::truncate(&mut runs, RUNS_MAX);
+    let reported = evidence.values().flat_map(|findings| findings.regions);
+    for chunk in BTreeSet::from_iter(reported.chain(state.lost_regions(branch)).map(|region| region.chunk)) {
+        unlisted.extend(common_region(state, branch, chunk, evidence));
+    }
+    if let Some(row) = state.branches().get(&branch)
+        && let Some(parent) = row.parent_link()
+    {
+        let inherited = state.lost_regions(parent.branch).iter().filter(|run| run.is_in(parent.generation));
+        unlisted.extend(inherited.map(|run| BadRun {
+            from: BadRun::INHERITED,
+            until: BadRun::CURRENT,
+            ..*run
+        }));
+    }
+    let mut by_chunk = BTreeMap::new();
+    for run in unlisted {
+        run.add_to(&mut by_chunk, run.chunk);
+    }
+    // A region encloses the runs of its chunk too. It then stays the same when the record stands in for a replica.
+    let with_runs =
+        |region: BadRun| in_chunk(&runs, region.chunk).iter().copied().fold(region, BadRun::enclose);
+    let mut regions = Vec::from_iter(by_chunk.into_values().map(with_runs));
+    BadRun::truncate(&mut regions, REGIONS_MAX);
+    DamageSet { branch, runs, regions }
+}
+
+/// Returns the region of a chunk in which every in-sync replica has bad blocks, unless all replicas list theirs exactly.
+fn common_region(
+    state: &MetaState,
+    branch: BranchId,
+    chunk: ChunkIndex,
+    evidence: &Evidence,
+) -> Option<BadRun> {
+    let recorded = in_chunk(state.lost_regions(branch), chunk);
+    let absent = Findings { runs: state.lost_runs(branch), regions: &[], is_scrubbed: false };
+    let configuration = state.chunks(branch)?.get(chunk)?;
+    let mut common: Option<BadRun> = None;
+    let mut is_exact = true;
+    let mut are_all_overwhelmed = true;
+    for member in configuration.in_sync() {
+        let findings = evidence.get(&member.location.drive).copied().unwrap_or(absent);
+        let mut parts = in_chunk(findings.regions, chunk).to_vec();
+        if !findings.is_scrubbed {
+            parts.extend_from_slice(recorded);
+        }
+        is_exact &= parts.is_empty();
+        are_all_overwhelmed &= !parts.is_empty() && !findings.runs.is_empty();
+        parts.extend_from_slice(in_chunk(findings.runs, chunk));
+        let region = parts.into_iter().reduce(BadRun::enclose)?;
+        common = Some(common.unwrap_or(region).overlap(&region)?);
+    }
+    // One ruined drive and a stray bad block on each of the others are no evidence of a loss.
+    common.filter(|_| !is_exact && (are_all_overwhelmed || state.damage().contains_key(&branch)))
+}
+
+/// Returns the runs that are bad on every in-sync replica.
 fn lost_runs(state: &MetaState, branch: BranchId, evidence: &Evidence) -> Vec<BadRun> {
     let recorded = state.lost_runs(branch);
-    let chunks =
-        BTreeSet::from_iter(evidence.values().copied().flatten().chain(recorded).map(|run| run.chunk));
+    let chunks = BTreeSet::from_iter(
+        evidence.values().flat_map(|findings| findings.runs).chain(recorded).map(|run| run.chunk),
+    );
     let mut lost = Vec::new();
     for chunk in chunks {
         let Some(configuration) = state.chunks(branch).and_then(|chunks| chunks.get(chunk)) else { continue };
         // The record stands in for a replica without evidence.
         let replicas = configuration.in_sync().map(|member| {
-            in_chunk(evidence.get(&member.location.drive).copied().unwrap_or(recorded), chunk).to_vec()
+            in_chunk(evidence.get(&member.location.drive).map_or(recorded, |findings| findings.runs), chunk)
+                .to_vec()
         });
         lost.extend(replicas.reduce(|left, right| intersection(&left, &right)).unwrap_or_default());
     }
-    BadRun::truncate(&mut lost, RUNS_MAX);
     lost
 }
 
@@ -128,60 +203,47 @@ fn intersection(left: &[BadRun], right: &[BadRun]) -> Vec<BadRun> {
     common
 }
 
-/// Returns a check for each volume outside the trash that has lost data, or whose earlier states have.
-pub(crate) fn checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
-    let volumes = BTreeSet::from_iter(state.damage().keys().map(|branch| state.branches()[branch].volume));
-    volumes.into_iter().filter_map(|id| {
-        let volume = state.volumes().get(&id)?;
-        if state.is_damaged(volume.branch) {
-            Some(volume_check(state, volume.branch, &volume.name))
-        } else {
-            snapshot_check(state, id, &volume.name)
-        }
-    })
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::fleet::{Fleet, drive};
+    use proto::BlockRange;
 
-fn volume_check(state: &MetaState, branch: BranchId, name: &str) -> HealthCheck {
-    let damage = &state.damage()[&branch];
-    let current = damage.runs.iter().filter(|run| run.is_current());
-    let size = format_size(current.map(|run| u64::from(run.blocks.count) * BLOCK as u64).sum());
-    let mut action =
-        format!("overwrite the blocks, delete the volume, or restore it: blockctl volume recover {name}");
-    if state.drives_of(branch).iter().any(|(drive, _)| state.drive_down(*drive)) {
-        action = format!("start the nodes that are down, which may have a copy; otherwise {action}");
-    }
-    HealthCheck {
-        health: Health::Err.into(),
-        code: health_codes::VOLUME_DAMAGED.into(),
-        subject: Some(ProblemSubject::of_volume(name)),
-        text: format!("Volume {name} has lost data: at least {size} cannot be read from any replica"),
-        since_ms: Some(damage.since_ms),
-        action,
-        ..Default::default()
-    }
-}
-
-fn snapshot_check(state: &MetaState, volume: VolumeId, name: &str) -> Option<HealthCheck> {
-    let snapshots =
-        Vec::from_iter(state.snapshots_of(volume).filter(|(view, _)| state.is_view_damaged(*view)));
-    let points = state.history(volume).filter(|(view, _)| state.is_view_damaged(*view)).count();
-    let mut names = Vec::from_iter(snapshots.iter().map(|(_, row)| format!("{name}@{}", row.name)));
-    let action = match names.first() {
-        Some(first) => {
-            format!("snapshots cannot be repaired, so delete each one: blockctl snapshot delete {first}")
+    fn run(first: u32, count: u32) -> BadRun {
+        BadRun {
+            chunk: ChunkIndex(0),
+            blocks: BlockRange::new(first, count),
+            from: Generation::FIRST,
+            until: BadRun::CURRENT,
         }
-        None if points > 0 => "the volume itself is readable, and the points expire by themselves".to_owned(),
-        None => return None,
-    };
-    names.extend((points > 0).then(|| count(points, "rewind point")));
-    // A recovery leaves the damage in a safety snapshot or in the base of a backup, and must still end the error.
-    let are_all_automatic = snapshots.iter().all(|(_, row)| !row.purpose().uses_quota());
-    Some(HealthCheck {
-        health: if are_all_automatic { Health::Warn } else { Health::Err }.into(),
-        code: health_codes::SNAPSHOT_DAMAGED.into(),
-        subject: Some(ProblemSubject::of_volume(name)),
-        text: format!("Earlier states of volume {name} have lost data: {}", abbreviate(&names)),
-        action,
-        ..Default::default()
-    })
+    }
+
+    fn on_all<'a>(runs: &'a [BadRun], regions: &'a [BadRun], is_scrubbed: bool) -> Evidence<'a> {
+        (1..=3).map(|node| (drive(node), Findings { runs, regions, is_scrubbed })).collect()
+    }
+
+    #[test]
+    fn runs_beyond_the_limit_become_a_region_that_only_a_scrub_ends() {
+        let (mut fleet, branch) = Fleet::with_volume(3, 16);
+        let scattered = Vec::from_iter((0..2000).map(|index| run(2 * index, 1)));
+        let record = next_record(&fleet.state, branch, &on_all(&scattered, &[], false));
+        assert_eq!(record.runs.len(), RUNS_MAX);
+        assert_eq!(record.regions, [run(0, 3999)]);
+        fleet.apply(record.clone());
+        assert_eq!(next_record(&fleet.state, branch, &Evidence::new()), record);
+        assert_eq!(next_record(&fleet.state, branch, &on_all(&[], &[], false)).regions, record.regions);
+        assert!(next_record(&fleet.state, branch, &on_all(&[], &[], true)).regions.is_empty());
+    }
+
+    #[test]
+    fn one_ruined_drive_is_no_loss() {
+        let (fleet, branch) = Fleet::with_volume(3, 16);
+        let stray = [run(500, 1)];
+        let tracked = [run(0, 256)];
+        let untracked = [run(256, 3000)];
+        let mut evidence = on_all(&stray, &[], true);
+        evidence.insert(drive(1), Findings { runs: &tracked, regions: &untracked, is_scrubbed: true });
+        let record = next_record(&fleet.state, branch, &evidence);
+        assert!(record.runs.is_empty() && record.regions.is_empty(), "{record:?}");
+    }
 }

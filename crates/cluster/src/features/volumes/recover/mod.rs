@@ -15,7 +15,7 @@
 //! - A restored backup stays on hold until the job ends, and no longer.
 //! - A volume has at most one pending recovery.
 
-mod points;
+pub(super) mod points;
 mod runner;
 mod start;
 mod steps;

@@ -5,6 +5,7 @@ use crate::core::commands::validate::check_volume_name;
 use crate::features::backups::context::BackupContext;
 use crate::features::backups::order::Found;
 use crate::features::backups::recovery::{Candidates, candidates, repository_of_predecessor};
+use crate::features::volumes::lost_data::abbreviate_ranges;
 use crate::features::volumes::status::{note_suspect_drives, volume_view};
 use crate::registry::View;
 use crate::state::MetaState;
@@ -45,6 +46,12 @@ pub(super) fn list(
     }
     findings.append(&mut listed.findings);
     Ok(v1::RestorePoints { findings, ..listed })
+}
+
+/// Returns the newest snapshot or backup that a damaged volume can return to.
+pub(crate) fn newest(view: &View, name: &str) -> Option<v1::RestorePoint> {
+    let (listed, _) = collect(&BackupContext::new(view.core, view.state, None), name).ok()?;
+    listed.points.into_iter().find(|point| point.latest)
 }
 
 /// Returns the usable points of a volume with the findings about its backups, and the source of each point.
@@ -152,10 +159,9 @@ fn diagnose(view: &View, id: VolumeId) -> Vec<String> {
         findings.push(format!(
             "Some chunks have no reachable in-sync replica, so its snapshots are unusable too. {advice}"
         ));
-    } else if is_damaged {
-        findings.push(
-            "It has lost data: some blocks are bad on every replica. Restore it, or overwrite them".into(),
-        );
+    } else if let Some(lost) = volume.lost_data.as_ref().filter(|_| is_damaged) {
+        findings.push(format!("It has lost data: {}", abbreviate_ranges(&lost.ranges)));
+        findings.push(format!("To get it back, {}", lost.advice));
     } else if volume.unhealthy_chunks > 0 {
         findings.push("It is degraded but has all its data, so this needs no restore".into());
     }
@@ -174,8 +180,9 @@ fn diagnose(view: &View, id: VolumeId) -> Vec<String> {
     if is_readable && volume.rewind.as_ref().is_some_and(|history| !history.ranges.is_empty()) {
         findings
             .push(format!("It can also return to a recent minute: blockctl volume rewind {name} --to TIME"));
-        if is_damaged {
-            findings.push("Only a minute before the bad blocks were written avoids them".into());
+        if volume.rewind.as_ref().is_some_and(|history| !history.damaged.is_empty()) {
+            findings
+                .push(format!("Some minutes have lost data. To see them, run: blockctl volume show {name}"));
         }
     }
     if let Some(guest) = volume.guest().filter(|session| session.state() != v1::SessionState::Closing) {

@@ -1,0 +1,163 @@
+//! Tells the administrator which data a volume has lost, and the best way back. `core/recovery/damage` finds the losses.
+
+use super::recover::points;
+use crate::features::rewind::history_view;
+use crate::registry::View;
+use crate::state::MetaState;
+use errors::health_codes;
+use proto::control::damage::BadRun;
+use proto::limits::BLOCK;
+use proto::text::{abbreviate, count, format_date, format_minute, format_size, list, text_if};
+use proto::{BranchId, VolumeId};
+use schema::v1::{Health, HealthCheck, LostData, LostRange, ProblemSubject};
+use std::collections::BTreeSet;
+
+/// The number of ranges that a sentence names.
+const RANGES_NAMED: usize = 3;
+
+/// Describes the losses of a volume outside the trash, unless it and its earlier states have none.
+pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
+    let state = view.state;
+    let volume = state.volumes().get(&id)?;
+    let branches =
+        Vec::from_iter(state.damage().keys().copied().filter(|branch| state.branches()[branch].volume == id));
+    if branches.is_empty() {
+        return None;
+    }
+    let snapshots = state.snapshots_of(id).filter(|(key, _)| state.is_view_damaged(*key));
+    let is_current = |branch: BranchId, run: &BadRun| branch == volume.branch && run.is_current();
+    let mut lost = LostData {
+        ranges: ranges(state, &branches, is_current),
+        earlier_ranges: ranges(state, &branches, |branch, run| !is_current(branch, run)),
+        snapshots: snapshots.map(|(_, row)| format!("{}@{}", volume.name, row.name)).collect(),
+        rewind_points: state.history(id).filter(|(key, _)| state.is_view_damaged(*key)).count() as u64,
+        advice: String::new(),
+    };
+    lost.advice = match lost.snapshots.first() {
+        _ if !lost.ranges.is_empty() => way_back(view, id),
+        Some(first) => {
+            format!("snapshots cannot be repaired, so delete each one: blockctl snapshot delete {first}")
+        }
+        None if lost.rewind_points > 0 => {
+            "the volume itself is readable, and the points expire by themselves".to_owned()
+        }
+        None => return None,
+    };
+    // A region may contain intact data, which nobody should give up unchecked.
+    if lost.ranges.iter().chain(&lost.earlier_ranges).all(|range| range.partial) {
+        lost.advice =
+            format!("scrub the volume's drives to confirm the loss; if it remains, {}", lost.advice);
+    }
+    if branches.iter().flat_map(|branch| state.drives_of(*branch)).any(|(drive, _)| state.drive_down(drive)) {
+        lost.advice =
+            format!("start the nodes that are down, which may have a copy; otherwise {}", lost.advice);
+    }
+    Some(lost)
+}
+
+/// Converts the selected runs and regions to byte ranges, and joins those that touch. The regions come first.
+fn ranges(
+    state: &MetaState,
+    branches: &[BranchId],
+    select: impl Fn(BranchId, &BadRun) -> bool,
+) -> Vec<LostRange> {
+    let mut ranges = Vec::new();
+    for &branch in branches {
+        let geometry = state.branches()[&branch].geometry;
+        for (runs, partial) in [(state.lost_runs(branch), false), (state.lost_regions(branch), true)] {
+            ranges.extend(runs.iter().filter(|run| select(branch, run)).map(|run| LostRange {
+                offset: geometry.offset(run.chunk, run.blocks.first),
+                length: u64::from(run.blocks.count) * BLOCK as u64,
+                partial,
+            }));
+        }
+    }
+    ranges.sort_by_key(|range: &LostRange| (!range.partial, range.offset));
+    ranges.dedup_by(|next, range| {
+        let touches = next.partial == range.partial && next.offset <= range.offset + range.length;
+        if touches {
+            range.length = range.length.max(next.offset + next.length - range.offset);
+        }
+        touches
+    });
+    ranges
+}
+
+/// Names the first few ranges, and counts the rest.
+pub(super) fn abbreviate_ranges(ranges: &[LostRange]) -> String {
+    let (named, rest) = ranges.split_at(ranges.len().min(RANGES_NAMED));
+    list(named) + &text_if(!rest.is_empty(), format!(" and {}", count(rest.len(), "more range")))
+}
+
+/// Names the newest minute, snapshot or backup without known damage, which costs the fewest later writes.
+fn way_back(view: &View, id: VolumeId) -> String {
+    let state = view.state;
+    let name = &state.volumes()[&id].name;
+    let point = points::newest(view, name);
+    let intact = state.history(id).filter(|(key, _)| !state.is_view_damaged(*key));
+    let minute_ms = intact.map(|(_, minute)| minute.last_ms).max();
+    let minute_ms = minute_ms.filter(|ms| point.as_ref().is_none_or(|point| point.taken_ms < *ms));
+    let (source, command) = match (minute_ms.map(format_minute), point) {
+        (Some(minute), _) => {
+            let has_group = history_view(view, id).is_some_and(|history| history.members.len() > 1);
+            let group = text_if(has_group, " --group");
+            (
+                "its newest intact minute".to_owned(),
+                format!("blockctl volume rewind {name}{group} --to {minute}"),
+            )
+        }
+        (None, Some(point)) => {
+            // The reader may be a project's member, who does not see the repositories.
+            let from = if point.repository.is_some() { "latest-backup" } else { point.name.as_str() };
+            let source = format!("its {} of {}", point.kind(), format_date(point.taken_ms));
+            (source, format!("blockctl volume recover {name} --from {from}"))
+        }
+        (None, None) => {
+            return format!(
+                "rewrite or discard the affected files in the guest, because no recent snapshot, minute or backup is \
+                 intact; for other options, run: blockctl volume recover {name}"
+            );
+        }
+    };
+    format!(
+        "rewrite the affected files, or stop the guest and return to {source}, which undoes later writes: {command}"
+    )
+}
+
+/// Returns a check for each volume outside the trash that has lost data, or whose earlier states have.
+pub(crate) fn checks(view: &View) -> Vec<HealthCheck> {
+    let state = view.state;
+    let volumes = BTreeSet::from_iter(state.damage().keys().map(|branch| state.branches()[branch].volume));
+    volumes.into_iter().filter_map(|id| Some(check(state, id, describe(view, id)?))).collect()
+}
+
+fn check(state: &MetaState, id: VolumeId, lost: LostData) -> HealthCheck {
+    let volume = &state.volumes()[&id];
+    let name = &volume.name;
+    let subject = ProblemSubject::of_volume(name);
+    let mut earlier = lost.snapshots;
+    earlier.extend((lost.rewind_points > 0).then(|| count(lost.rewind_points, "rewind point")));
+    if lost.ranges.is_empty() {
+        let text = format!(
+            "Earlier states of volume {name} have lost data: {} ({})",
+            abbreviate(&earlier),
+            abbreviate_ranges(&lost.earlier_ranges)
+        );
+        // A recovery leaves the damage in a safety snapshot or in the base of a backup, and must still end the error.
+        let is_error =
+            state.snapshots_of(id).any(|(key, row)| row.purpose().uses_quota() && state.is_view_damaged(key));
+        let health = if is_error { Health::Err } else { Health::Warn };
+        let check = HealthCheck::warning(health_codes::SNAPSHOT_DAMAGED, text, lost.advice);
+        return HealthCheck { health: health.into(), ..check.about(subject) };
+    }
+    let known: u64 = lost.ranges.iter().filter(|range| !range.partial).map(|range| range.length).sum();
+    let text = format!(
+        "Volume {name} has lost data: {} cannot be read from any replica ({}){}",
+        if known > 0 { format!("at least {}", format_size(known)) } else { "some blocks".to_owned() },
+        abbreviate_ranges(&lost.ranges),
+        text_if(!earlier.is_empty(), format!("; also damaged: {}", abbreviate(&earlier)))
+    );
+    let since_ms = state.damage().get(&volume.branch).map(|damage| damage.since_ms);
+    let check = HealthCheck::warning(health_codes::VOLUME_DAMAGED, text, lost.advice);
+    HealthCheck { health: Health::Err.into(), since_ms, ..check.about(subject) }
+}
