@@ -6094,6 +6094,9 @@ pub struct RolledBack {
     /// The snapshots that keep the previous contents, as `VOLUME@SNAPSHOT`. Empty if none was taken.
     #[prost(string, repeated, tag = "1")]
     pub safety_snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A sentence for each volume whose chosen state has lost data. `check_only` returns them too.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for RolledBack {
     const NAME: &'static str = "RolledBack";

@@ -142,6 +142,16 @@ impl fmt::Display for v1::LostRange {
     }
 }
 
+impl v1::RolledBack {
+    /// Returns the warning for a return to a snapshot or a minute that has lost data.
+    #[must_use]
+    pub fn damage_warning(volume: &str) -> String {
+        format!(
+            "This state of {volume} has lost data, so some reads fail. To find an intact one, run: blockctl volume show {volume}"
+        )
+    }
+}
+
 impl v1::Volume {
     /// Sets the space that one copy occupies, and limits the remaining resync to that much per missing copy. A session
     /// counts a chunk in full until it has compared it, although most of a thin volume is empty.

@@ -53,6 +53,15 @@ impl Output {
         Output { json, text: text.into(), exit: 0 }
     }
 
+    /// Appends the warnings, if there are any, to the text and to the JSON.
+    pub fn with_warnings(mut self, warnings: Vec<String>) -> Output {
+        if !warnings.is_empty() {
+            self.text.extend(warnings.iter().map(|warning| format!("\nWarning: {warning}")));
+            self.json.insert("warnings".into(), warnings.into());
+        }
+        self
+    }
+
     /// Returns an output that only confirms an action.
     pub fn message(schema: &str, message: String) -> Output {
         Output::new(schema, json!({"message": message}), message)

@@ -225,7 +225,16 @@ impl Rollback {
         let Rollback { snapshot, no_safety_snapshot } = self;
         let volume = &snapshot.volume;
         let loss = text_if(no_safety_snapshot, " and discard its current contents");
-        let action = format!("roll volume {volume} back to {snapshot}{loss}");
+        // Without a safety snapshot, the warning in the response would come too late. The rollback reports any error.
+        let mut is_damaged = false;
+        if no_safety_snapshot || context.dry_run {
+            let request = v1::ShowSnapshotRequest { name: Some(snapshot.clone()) };
+            if let Ok(control) = context.control() {
+                is_damaged = control.call(request, Rpc::show_snapshot).await.is_ok_and(|shown| shown.damaged);
+            }
+        }
+        let damage = text_if(is_damaged, " (which has lost data)");
+        let action = format!("roll volume {volume} back to {snapshot}{damage}{loss}");
         let change = context.risky_change(&action, volume, no_safety_snapshot)?.with_timeout(SEAL_TIMEOUT);
         let name = Some(snapshot.clone());
         let request = v1::RollbackVolumeRequest {
@@ -243,6 +252,6 @@ impl Rollback {
         let kept =
             text_if(!previous.is_empty(), format!("\nThe previous contents are in {}", list(&previous)));
         let json = json!({"message": message, "previous": previous});
-        Ok(Output::new("volume.rollback/1", json, message + &kept))
+        Ok(Output::new("volume.rollback/1", json, message + &kept).with_warnings(rolled_back.warnings))
     }
 }

@@ -123,11 +123,17 @@ impl Rewind {
         let object = describe(&names).0 + &text_if(self.group, " and the rest of the group");
         let minute = format!("{} ({})", format_minute(minute_ms), ago(minute_ms));
         let group = self.group;
+        // A real rewind gets the warnings in its response.
+        let warnings = if context.dry_run || self.new_name.is_some() {
+            damage_warnings(&context.control()?, &names, minute_ms, group).await
+        } else {
+            Vec::new()
+        };
         if let Some(pattern) = self.new_name {
             let change = context.change(&format!("clone {object} as of {minute}"))?;
             let request =
                 v1::CloneMinuteRequest { names, minute_ms, group, pattern, request_id: request_id() };
-            return clone_all(&change, request).await;
+            return Ok(clone_all(&change, request).await?.with_warnings(warnings));
         }
         let request = v1::RewindVolumesRequest {
             names,
@@ -138,7 +144,7 @@ impl Rewind {
         };
         let change = context.change(&format!("rewind {object} to {minute}"))?.with_timeout(SEAL_TIMEOUT);
         let Some(rewound) = change.send(request, Rpc::rewind_volumes).await? else {
-            return Ok(change.preview());
+            return Ok(change.preview().with_warnings(warnings));
         };
         let previous = rewound.safety_snapshots;
         // The cluster has chosen the members of the group, and each has a safety snapshot.
@@ -162,12 +168,27 @@ impl Rewind {
                 format_minute(minute_ms)
             );
         }
-        Ok(Output::new(
-            "volume.rewind/1",
-            json!({"names": names, "minute_ms": minute_ms, "previous": previous}),
-            text,
-        ))
+        let json = json!({"names": names, "minute_ms": minute_ms, "previous": previous});
+        Ok(Output::new("volume.rewind/1", json, text).with_warnings(rewound.warnings))
     }
+}
+
+/// Warns of each volume whose state of this minute has lost data. Errors are left to the request that follows.
+async fn damage_warnings(control: &Control, names: &[String], minute_ms: u64, group: bool) -> Vec<String> {
+    let mut pending = names.to_vec();
+    let mut seen = BTreeSet::from_iter(names.iter().cloned());
+    let mut warnings = Vec::new();
+    while let Some(name) = pending.pop() {
+        let Ok(volume) = control.volume(&name).await else { break };
+        let history = volume.rewind.unwrap_or_default();
+        if history.damaged.iter().any(|range| (range.first_ms..=range.last_ms).contains(&minute_ms)) {
+            warnings.push(v1::RolledBack::damage_warning(&name));
+        }
+        if group {
+            pending.extend(history.members.into_iter().filter(|member| seen.insert(member.clone())));
+        }
+    }
+    warnings
 }
 
 async fn clone_all(change: &Change, request: v1::CloneMinuteRequest) -> Result<Output> {
@@ -206,6 +227,9 @@ pub fn history_text(history: &v1::RewindHistory) -> String {
     lines.push(text_if(older > 0, format!("{} (see --format json)", count(older, "older range"))));
     for range in &history.ranges[older..] {
         lines.push(format!("{} to {}", format_minute(range.first_ms), format_minute(range.last_ms)));
+    }
+    for range in &history.damaged {
+        lines.push(format!("damaged: {} to {}", format_minute(range.first_ms), format_minute(range.last_ms)));
     }
     lines.push(text_if(history.members.len() > 1, format!("group: {}", list(&history.members))));
     lines.push(text_if(!history.problem.is_empty(), format!("not recording: {}", history.problem)));

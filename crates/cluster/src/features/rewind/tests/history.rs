@@ -1,6 +1,7 @@
 //! The recording and the expiry of the rewind history, and the requests that use it.
 
 use crate::features::rewind::commands::are_one_instant;
+use crate::stored::DamageSet;
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::message_of;
 use crate::testing::requests::{
@@ -9,9 +10,10 @@ use crate::testing::requests::{
 };
 use crate::{AdminResponse, MetaState, Request};
 use errors::ErrorCode;
+use proto::control::damage::BadRun;
 use proto::control::{MetaRequest, SessionState};
 use proto::text::format_minute;
-use proto::{BranchId, Epoch, Generation, NodeId, Span};
+use proto::{BlockRange, BranchId, ChunkIndex, Epoch, Generation, NodeId, Span};
 use schedule::calendar::{DAY, MINUTE};
 use schema::rows::Owner;
 use schema::{rpc, v1};
@@ -77,6 +79,46 @@ fn points_appear_in_no_list_quota_or_event_and_expire() {
     fleet.configure("v", "rewind=none").unwrap();
     run_to(&mut fleet, 6);
     assert_eq!(fleet.state.retained(branch).count(), 1);
+}
+
+#[test]
+fn a_loss_names_the_newest_intact_state_and_a_rewind_into_it_warns() {
+    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    fleet.code(snapshot_request("v", "good")).unwrap();
+    run_to(&mut fleet, 3);
+    fleet.code(snapshot_request("v", "bad")).unwrap();
+    fleet.run(Span::secs(2));
+    detach(&mut fleet, branch, true);
+    let generations = Vec::from_iter(fleet.state.points_of(branch).map(|((_, generation), _)| generation));
+    let rewind_command = format!("blockctl volume rewind v --to {}", format_minute(2 * MINUTE));
+    for (from, command) in [
+        (generations[0], "blockctl volume recover v --from v@good"),
+        (generations[2], rewind_command.as_str()),
+    ] {
+        let run = |first| BadRun {
+            chunk: ChunkIndex(0),
+            blocks: BlockRange::new(first, 1),
+            from,
+            until: BadRun::CURRENT,
+        };
+        fleet.apply(DamageSet { branch, runs: vec![run(1), run(2)], regions: Vec::new() });
+        let check = fleet.status().checks.into_iter().find(|check| check.code == "VOLUME_DAMAGED").unwrap();
+        assert!(check.text.contains("(8 KiB at byte 4096); also damaged: v@bad, "), "{}", check.text);
+        assert!(check.action.ends_with(command), "{}", check.action);
+    }
+    let damaged = fleet.show("v").rewind.unwrap().damaged;
+    assert_eq!(damaged, [v1::MinuteRange { first_ms: 3 * MINUTE, last_ms: 3 * MINUTE }]);
+
+    for (minute, check_only, warnings) in [(2, true, 0), (3, true, 1), (3, false, 1)] {
+        let request = v1::RewindVolumesRequest {
+            names: vec!["v".into()],
+            minute_ms: minute * MINUTE,
+            check_only,
+            ..Default::default()
+        };
+        let response = fleet.admin_delayed(Request::new(rpc::RewindVolumes, request));
+        assert_eq!(message_of(rpc::RewindVolumes, response).warnings.len(), warnings);
+    }
 }
 
 #[test]

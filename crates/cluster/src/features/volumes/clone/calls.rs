@@ -12,6 +12,7 @@ use crate::features::rewind::{find_points, with_their_groups};
 use crate::features::volumes::Leader;
 use crate::features::volumes::settings::{class_of_new, config_of_new};
 use crate::registry::{Context, Registry, View};
+use crate::state::MetaState;
 use crate::stored::SnapshotsStarted;
 use proto::NodeId;
 use proto::names::project_of;
@@ -69,16 +70,28 @@ fn rolled_back(view: &View, call: &Call, output: &AdminResponse) -> Result<Optio
     let state = view.state;
     let mut response = v1::RolledBack::default();
     if *output == AdminResponse::Done {
+        // Only a rollback can do without a safety snapshot.
+        let name = call.message(rpc::RollbackVolume).ok().and_then(|request| request.name);
+        let name = name.filter(|name| call.sees(state, &name.volume));
+        response.warnings.extend(name.and_then(|name| inherited_damage(state, &name.volume)));
         return Ok(Some(response));
     }
     for id in output.get::<SnapshotsStarted>()?.views {
         // By the time of a retry, the snapshot may be gone, or its volume may have left the caller's project.
         let volume = state.snapshots().get(&id.key()).and_then(|row| state.volumes().get(&row.volume));
-        if volume.is_some_and(|volume| call.sees(state, &volume.name)) {
+        if let Some(volume) = volume.filter(|volume| call.sees(state, &volume.name)) {
+            response.warnings.extend(inherited_damage(state, &volume.name));
             response.safety_snapshots.push(state.snapshot_name(id.branch, id.generation));
         }
     }
     Ok(Some(response))
+}
+
+/// Returns a warning if the state to which a volume has just returned has lost data.
+fn inherited_damage(state: &MetaState, name: &str) -> Option<String> {
+    let (_, volume) = state.volume_named(name)?;
+    let parent = state.branches()[&volume.branch].parent_link()?;
+    state.is_view_damaged((parent.branch, parent.generation)).then(|| v1::RolledBack::damage_warning(name))
 }
 
 fn roll_back(
@@ -108,8 +121,10 @@ fn rewind(
     let v1::RewindVolumesRequest { names, minute_ms, check_only, group, .. } = request;
     let names = if group { with_their_groups(cx.state, &names)? } else { names };
     if check_only {
-        find_points(cx.state, &names, minute_ms)?;
-        return Ok(Reply::Now(v1::RolledBack::default()));
+        let points = find_points(cx.state, &names, minute_ms)?;
+        let damaged = names.iter().zip(points).filter(|(_, (_, point))| cx.state.is_view_damaged(*point));
+        let warnings = damaged.map(|(name, _)| v1::RolledBack::damage_warning(name)).collect();
+        return Ok(Reply::Now(v1::RolledBack { warnings, ..Default::default() }));
     }
     // The points are looked up after the wait, because the requested minute may still be being recorded.
     let volumes = Vec::from_iter(names.iter().filter_map(|name| find_volume(cx.state, name).ok()));
