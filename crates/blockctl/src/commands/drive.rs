@@ -1,6 +1,6 @@
 //! `blockctl drive`.
 
-use super::job::{DrainOptions, Waiting};
+use super::job::{self, DrainOptions, OptionalWait, Waiting};
 use super::{cluster, pool, procedure};
 use crate::local;
 use crate::prelude::*;
@@ -33,7 +33,7 @@ pub enum Command {
         #[arg(long, conflicts_with_all = ["available", "node"])]
         orphans: bool,
     },
-    /// Show a drive's state, usage and scrub progress.
+    /// Show a drive's state, usage, errors and last scrub.
     #[command(after_help = examples!("drive show 3fa8"))]
     Show {
         /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
@@ -53,6 +53,24 @@ pub enum Command {
         /// Use the added space even if it holds a file system or other known data. The reason is logged.
         #[arg(long, value_name = "REASON")]
         force: Option<String>,
+    },
+    /// Verify all data on a drive now, and repair its bad blocks from other replicas.
+    ///
+    /// The job keeps the drive busy for at most half of the time. It starts over if the drive is mounted again.
+    #[command(after_help = examples!("drive scrub 3fa8 --wait"))]
+    Scrub {
+        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        drive: String,
+        #[command(flatten)]
+        wait: OptionalWait,
+    },
+    /// Reset a drive's error counts, which ends its warning until the next error.
+    ///
+    /// The data on the drive does not change. Run this after a scrub has found nothing more, or after you have fixed the cause.
+    #[command(after_help = examples!("drive clear 3fa8"))]
+    Clear {
+        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        drive: String,
     },
     /// Move all replicas off a drive.
     ///
@@ -84,6 +102,8 @@ impl Command {
             Command::Replace(args) => args.run(context).await,
             Command::Set(args) => args.run(context).await,
             Command::Grow { drive, force } => grow(context, &drive, force).await,
+            Command::Scrub { drive, wait } => scrub(context, &drive, &wait).await,
+            Command::Clear { drive } => clear(context, &drive).await,
             Command::Drain { drive, drain } => {
                 let id = find(context, &drive).await?.id;
                 let request =
@@ -284,6 +304,23 @@ async fn grow(context: &Context, query: &str, force: Option<String>) -> Result<O
     Ok(Output::new("drive.grow/1", json::of(&grown), text))
 }
 
+async fn scrub(context: &Context, query: &str, wait: &OptionalWait) -> Result<Output> {
+    let drive = find(context, query).await?.id;
+    let change = context.change(&format!("scrub drive {}", drive_id(drive)))?;
+    let request = v1::ScrubDriveRequest { drive, request_id: request_id() };
+    let Some(started) = change.send(request, Rpc::scrub_drive).await? else { return Ok(change.preview()) };
+    wait.finish(change.control(), started.id, job::started("drive.scrub/1", &started)).await
+}
+
+async fn clear(context: &Context, query: &str) -> Result<Output> {
+    let drive = find(context, query).await?;
+    let object = format!("the errors of drive {}: {}", drive_id(drive.id), drive.errors.unwrap_or_default());
+    let change = context.change(&format!("clear {object}"))?;
+    let request = v1::ClearDriveErrorsRequest { drive: drive.id, request_id: request_id() };
+    change.send(request, Rpc::clear_drive_errors).await?;
+    Ok(change.done("drive.clear/1", format!("Cleared {object}")))
+}
+
 pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
     Ok(context.control()?.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives)
 }
@@ -368,9 +405,25 @@ fn flush_of(drive: &v1::Drive) -> String {
     Vec::from_iter(latency.into_iter().chain(drive.slow_flushes.then(|| "(slow)".to_owned()))).join(" ")
 }
 
+fn error_counts(drive: &v1::Drive) -> String {
+    let v1::DriveErrors { read, write, checksum, .. } = drive.errors.unwrap_or_default();
+    format!("{read}/{write}/{checksum}")
+}
+
+fn errors_text(drive: &v1::Drive) -> String {
+    let Some(errors) = drive.errors else { return "none".into() };
+    format!("{errors}\nthe first {}, the latest {}", ago(errors.first_ms), ago(errors.last_ms))
+}
+
+fn last_scrub_text(drive: &v1::Drive) -> String {
+    let Some(v1::ScrubResult { ended_ms, bad_blocks }) = drive.last_scrub else { return "none yet".into() };
+    format!("{} ({}), found {}", format_date(ended_ms), ago(ended_ms), count(bad_blocks, "bad block"))
+}
+
 fn format_list(drives: &[v1::Drive]) -> Output {
     let has_pools = drives.iter().any(|drive| drive.pool != pool::DEFAULT_POOL);
     let has_flushes = drives.iter().any(|drive| !flush_of(drive).is_empty());
+    let has_errors = drives.iter().any(|drive| drive.errors.is_some());
     let has_disks = drives.iter().any(|drive| drive.hardware.is_some());
     let unused = |bytes: u64| text_if(bytes > 0, format!(" (+{} unused)", format_size(bytes)));
     let text = columns!(for drive in drives => {
@@ -382,6 +435,7 @@ fn format_list(drives: &[v1::Drive]) -> Output {
         "VOLUMES" => drive.volumes,
         "USED" => format_size(drive.used),
         "CAPACITY" => format_size(drive.capacity) + &unused(drive.grown_by),
+        "READ/WRITE/CHECKSUM ERRORS" if has_errors => error_counts(drive),
         "FLUSH" if has_flushes => flush_of(drive),
         "POOL" if has_pools => drive.pool,
         "MEDIA" if has_pools => text_if(drive.media != 0, drive.media().to_string()),
@@ -413,7 +467,9 @@ fn format_drive(drive: &v1::Drive) -> Output {
             "Scrub",
             drive.scrub_percent.map(|percent| format!("{percent}% of the current pass")).unwrap_or_default(),
         ),
-        ("Bad blocks", text_if(drive.bad_blocks > 0, drive.bad_blocks.to_string())),
+        ("Last scrub", last_scrub_text(drive)),
+        ("Errors", errors_text(drive)),
+        ("Bad blocks", text_if(drive.bad_blocks > 0, format!("{} not repaired", drive.bad_blocks))),
     ]);
     let rows = drive.slices.iter().map(|slice| {
         let used = format_size(slice.used);

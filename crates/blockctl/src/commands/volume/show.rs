@@ -9,6 +9,8 @@ use crate::commands::monitoring::volume::Metrics;
 use crate::commands::pool;
 use crate::prelude::*;
 
+/// The number of lost ranges in the text output.
+const LOST_RANGES_SHOWN: usize = 10;
 /// The number of snapshot names in the text output.
 const SNAPSHOTS_SHOWN: usize = 8;
 
@@ -163,7 +165,15 @@ fn encryption_text(volume: &v1::Volume) -> String {
     text_if(!volume.key.is_empty(), format!("with key {}{inherited}", volume.key))
 }
 
+fn ranges_text(ranges: &[v1::LostRange]) -> String {
+    let mut lines = Vec::from_iter(ranges.iter().take(LOST_RANGES_SHOWN).map(ToString::to_string));
+    let more = ranges.len() - lines.len();
+    lines.extend((more > 0).then(|| format!("{} (see --format json)", count(more, "more range"))));
+    lines.join("\n")
+}
+
 fn to_text(volume: &v1::Volume) -> String {
+    let lost = volume.lost_data.clone().unwrap_or_default();
     let v1::Volume { unhealthy_chunks: unhealthy, chunks, lowest_in_sync: lowest, copies, .. } = *volume;
     let health = format!(
         "{unhealthy} of {}; the worst has {lowest} of {} in sync",
@@ -209,13 +219,10 @@ fn to_text(volume: &v1::Volume) -> String {
         ("Resync", volume.resync_text().unwrap_or_default()),
         ("Placement", placement.collect::<Vec<_>>().join("\n")),
         ("Bad blocks", text_if(volume.bad_blocks > 0, volume.bad_blocks.to_string())),
-        (
-            "Lost data",
-            text_if(
-                volume.state() == v1::VolumeState::Damaged,
-                format!("some blocks are bad on every replica; see blockctl volume recover {}", volume.name),
-            ),
-        ),
+        ("Lost data", ranges_text(&lost.ranges)),
+        ("Lost in earlier states", ranges_text(&lost.earlier_ranges)),
+        ("Damaged snapshots", proto::text::abbreviate(&lost.snapshots)),
+        ("Way back", lost.advice),
         ("Parent", volume.parent.as_ref().map(ToString::to_string).unwrap_or_default()),
         ("Rewind", volume.rewind.as_ref().map(rewind::history_text).unwrap_or_default()),
         ("Policies", list(&volume.policies)),
