@@ -144,3 +144,7 @@ export const names = (all, max = 8) =>
  * @param {Api.DriveHardware} disk
  */
 export const hardware = (disk) => [disk?.model, disk?.serial && `serial ${disk.serial}`].filter(Boolean).join(', ');
+
+/** @param {Api.DriveErrors} errors */
+export const driveErrors = ({ read, write, checksum }) =>
+  `${integer(read)} read, ${integer(write)} write, ${integer(checksum)} checksum`;

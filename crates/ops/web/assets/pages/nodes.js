@@ -8,6 +8,7 @@ import {
   addDrives,
   addHost,
   balance,
+  clearDriveErrors,
   drain,
   endMaintenance,
   growDrive,
@@ -15,6 +16,7 @@ import {
   removeDrive,
   removeHost,
   replaceDrive,
+  scrubDrive,
   shutDown,
   startMaintenance,
   undrain,
@@ -148,6 +150,8 @@ export function open({ kind, name, reload }) {
       { title: name, parent: PARENT, status: driveState(drive) },
       adminAction('Replace', () => replaceDrive(name)),
       adminAction('Grow', () => growDrive(name)),
+      adminAction('Scrub', () => scrubDrive(name)),
+      drive.errors && adminAction('Clear errors', () => clearDriveErrors(name)),
       drainButton('drive', name, drive.state === 'draining'),
       adminAction('Remove', () => removeDrive(name), 'danger'),
     ),
@@ -159,7 +163,11 @@ export function open({ kind, name, reload }) {
         ['Pool', drive.pool],
         ['Space', usage(drive.used_bytes, drive.capacity_bytes)],
         ['Replicas', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
-        ['Bad blocks', format.integer(drive.bad_blocks)],
+        ['Errors', drive.errors ? flagged(true, format.driveErrors(drive.errors)) : 'None'],
+        drive.errors && ['Latest error', format.ago(drive.errors.last_ms)],
+        drive.errors && ['Repaired blocks', format.integer(drive.errors.repaired_blocks)],
+        drive.bad_blocks > 0 && ['Unrepaired blocks', flagged(true, format.integer(drive.bad_blocks))],
+        ['Last scrub', lastScrub(drive)],
         drive.scrubbed_percent !== null && ['Scrub', `${drive.scrubbed_percent}% of this pass`],
         drive.flush_micros !== null && ['Flush', format.latency(drive.flush_micros / 1e6)],
         drive.slow_flushes && ['Speed', 'Slow', muted(' (volumes with latency=low avoid it)')],
@@ -224,10 +232,16 @@ const latencyColumn = (title, field, style) => ({
 });
 
 /** @param {Api.DriveSample} drive */
-function errors({ bad_blocks: bad, media_errors: media }) {
-  const parts = [bad > 0 && format.count(bad, 'bad block'), media > 0 && format.count(media, 'media error')].filter(
-    Boolean,
-  );
+const lastScrub = ({ last_scrub: scrub }) =>
+  scrub ? `${format.ago(scrub.ended_ms)}, found ${format.count(scrub.bad_blocks, 'bad block')}` : 'None yet';
+
+/** @param {Api.DriveSample} drive */
+function errors({ errors: counts, bad_blocks: bad, media_errors: media }) {
+  const parts = [
+    counts && format.driveErrors(counts),
+    bad > 0 && format.count(bad, 'bad block'),
+    media > 0 && format.count(media, 'media error'),
+  ].filter(Boolean);
   return parts.length ? flagged(true, parts.join(', ')) : muted('None');
 }
 

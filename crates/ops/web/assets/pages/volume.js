@@ -265,6 +265,23 @@ export function open({ name, reload }) {
 const doctorLink = (name, label) => !ownProject() && h('a', { href: path`#/doctor/${name}` }, label);
 
 /** @param {Api.VolumeDetail} volume */
+function lostData({ lost_data: lost }) {
+  /** @param {Api.LostRange} range */
+  const describe = ({ offset_bytes: offset, length_bytes: length, partial }) =>
+    `${partial ? 'parts of ' : ''}${format.bytes(length)} at byte ${offset}`;
+  const isCurrent = lost.ranges.length > 0;
+  return notice(
+    isCurrent ? 'error' : 'warn',
+    isCurrent ? 'This volume has lost data' : 'Earlier states of this volume have lost data',
+    isCurrent && `Unreadable: ${format.names(lost.ranges.map(describe))}.`,
+    lost.earlier_ranges.length > 0 && `In earlier states: ${format.names(lost.earlier_ranges.map(describe))}.`,
+    lost.snapshots.length > 0 && `Damaged snapshots: ${format.names(lost.snapshots)}.`,
+    lost.rewind_points > 0 && `Damaged rewind points: ${format.integer(lost.rewind_points)}.`,
+    format.sentence(lost.advice),
+  );
+}
+
+/** @param {Api.VolumeDetail} volume */
 function problems(volume) {
   const { name, hold, session, faults, resync, inherits_plaintext: inheritsPlaintext } = volume;
   /** @param {Api.Fault} fault */
@@ -275,6 +292,7 @@ function problems(volume) {
     resync.rate > 0 &&
     `Resync: at most ${format.bytes(resync.left_bytes)} left, at ${format.throughput(resync.rate)}.`;
   return [
+    volume.lost_data && lostData(volume),
     hold && notice('warn', 'Guests cannot open this volume', `It is ${hold.reason}`),
     Boolean(session?.waiting) &&
       notice('error', `I/O is blocked: ${session.waiting}`, doctorLink(name, 'Find the cause')),
@@ -388,7 +406,7 @@ function snapshotRow(snapshot) {
   return h(
     'div.row',
     icon('snapshot'),
-    h('div', h('strong', snapshot.snapshot), tags, h('small', notes)),
+    h('div', h('strong', snapshot.snapshot), snapshot.damaged && [' ', badge('damaged')], tags, h('small', notes)),
     h(
       'div.actions',
       action('Clone', () => cloneVolume(snapshot), 'small'),

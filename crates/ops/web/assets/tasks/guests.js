@@ -190,10 +190,11 @@ export function rewindGuest(listed) {
     checkState(guest);
     const disks = await Promise.all(guest.disks.map(({ name }) => get('/volumes/{name}', { name })));
     const ranges = disks.flatMap(rangesOf);
+    const damaged = disks.flatMap(({ rewind }) => rewind?.damaged ?? []);
     if (!ranges.length) throw { message: 'its disks have no history. To record one, set their property rewind' };
     return {
       text: 'The guest must be stopped. Its disks return to one instant, and their present contents are kept in snapshots.',
-      fields: (values) => [timeline(ranges, values), disks.map(leaveOutField)],
+      fields: (values) => [timeline(ranges, damaged, values), disks.map(leaveOutField)],
       confirm: guest.id,
       submit: 'Rewind',
       run: (values, latest) => rewind(latest, disks, values),

@@ -155,6 +155,22 @@ export const replaceDrive = task(async (id) => {
 });
 
 /** @type {Task<[id: string]>} */
+export const scrubDrive = task((id) => ({
+  title: `Scrub drive ${id}`,
+  text: 'A background job verifies all data on the drive. Bad blocks are repaired from other replicas.',
+  submit: 'Scrub',
+  run: () => request('POST', '/drives/{drive}/scrub', { drive: id }).then(jobDialog),
+}));
+
+/** @type {Task<[id: string]>} */
+export const clearDriveErrors = task((id) => ({
+  title: `Clear the errors of drive ${id}`,
+  text: 'The counts return to zero, and the warning ends until the next error. If they keep growing, replace the drive instead.',
+  submit: 'Clear errors',
+  run: () => request('POST', '/drives/{drive}/clear', { drive: id }).then(() => `Cleared the errors of drive ${id}`),
+}));
+
+/** @type {Task<[id: string]>} */
 export const growDrive = task(async (id) => {
   const drive = await get('/drives/{drive}', { drive: id });
   return {

@@ -26,11 +26,12 @@ export const hasMinute = (ranges, ms) => ranges.some((range) => range.first_ms <
 export const chosenMinute = (values) => Number(values.minute) * MINUTE_MS;
 
 /**
- * A slider over `ranges`, which must not be empty. The bar above it shows the gaps.
+ * A slider over `ranges`, which must not be empty. The bar above it shows the gaps and the `damaged` minutes.
  * @param {Api.MinuteRange[]} ranges
+ * @param {Api.MinuteRange[]} damaged
  * @param {Values} values
  */
-export function timeline(ranges, values) {
+export function timeline(ranges, damaged, values) {
   const first = Math.min(...ranges.map((range) => range.first_ms));
   const last = Math.max(...ranges.map((range) => range.last_ms));
   const ms = chosenMinute(values) || last;
@@ -60,11 +61,12 @@ export function timeline(ranges, values) {
     'div.timeline',
     { key: 'timeline' },
     h('p', h('strong', local(ms)), muted(` ${format.ago(ms)} (${minuteOf(ms)}Z)`)),
-    h('div.recorded', ranges.map(segment)),
+    h('div.recorded', ranges.map(segment), damaged.length > 0 && h('div.lost', damaged.map(segment))),
     h('input', { type: 'range', name: 'minute', ...limits, 'aria-label': 'Minute', 'aria-valuetext': local(ms) }),
     h('div.ends', h('small', local(first)), h('small', local(last))),
     h('div.ends', step('A minute earlier', -1), step('A minute later', 1)),
     !hasMinute(ranges, ms) && h('p.short', 'No state was recorded in this minute.'),
+    hasMinute(damaged, ms) && h('p.short', 'This minute has lost data, so some reads will fail.'),
   );
 }
 
@@ -117,7 +119,7 @@ export const rewindVolume = task((volume) => {
     title: `Rewind ${name}`,
     text: guest && `To rewind guest ${guest} itself, use the Guests page.`,
     fields: (values) => [
-      timeline(rewind.ranges, values),
+      timeline(rewind.ranges, rewind.damaged, values),
       field('Action', select('mode', modes, 'clone')),
       isClone(values)
         ? volumeNameField('Name of the new volume', `${name}-earlier`)
@@ -139,8 +141,8 @@ export const rewindVolume = task((volume) => {
         showVolume(values.name);
         return `Created clone ${values.name}`;
       }
-      await request('POST', '/rewind', { names: namesOf(values), minute_ms: ms });
-      return `Rewound ${format.names(namesOf(values))} to ${minuteOf(ms)}Z`;
+      const { warnings } = await request('POST', '/rewind', { names: namesOf(values), minute_ms: ms });
+      return [`Rewound ${format.names(namesOf(values))} to ${minuteOf(ms)}Z`, ...warnings].join('. ');
     },
   };
 });

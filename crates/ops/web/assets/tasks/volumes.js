@@ -4,7 +4,7 @@ import { absent, dryRun, get, now, ownProject, path, randomHex, request } from '
 import { field, openDialog, select, task, textInput } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { effects } from '../widgets.js';
+import { effects, notice } from '../widgets.js';
 import { jobDialog, pause } from './jobs.js';
 
 /** @type {Record<string, number>} */
@@ -153,10 +153,11 @@ export function cloneVolume({ volume, snapshot }) {
 }
 
 /** @param {Api.Snapshot} snapshot */
-export function rollBack({ volume, snapshot, created_ms: created }) {
+export function rollBack({ volume, snapshot, created_ms: created, damaged }) {
   openDialog({
     title: `Roll back ${volume}`,
     text: `The volume returns to snapshot ${snapshot} of ${format.timestamp(created)}. Its current state is kept as a new snapshot.`,
+    fields: damaged && notice('error', 'This snapshot has lost data', 'Some reads will fail after the rollback.'),
     confirm: volume,
     submit: 'Roll back',
     async run() {

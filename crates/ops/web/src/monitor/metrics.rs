@@ -43,6 +43,7 @@ impl Cluster {
         self.sample.capacity.iter().for_each(|capacity| add_capacity(page, capacity));
         self.add_pools(page);
         self.add_members(page);
+        self.add_drives(page);
         self.add_volumes(page);
         self.add_work(page);
         crate::monitor::backups::add_to(page, &self.sample, &self.volumes);
@@ -92,18 +93,36 @@ impl Cluster {
             "Lead of the node's clock over the leader's",
             |sample| FloatGauge(sample.clock_offset_ms as f64 / 1000.0),
         );
-        let drives = self.sample.drives.iter().filter_map(|sample| sample.drive.as_ref()).map(|drive| {
-            let node = drive.node_name.clone();
-            let id = DriveId(drive.id).to_string();
-            let path = drive.path.clone();
-            let is_up = matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining);
-            (vec![("node", node), ("drive", id), ("path", path)], Gauge(is_up.into()))
-        });
-        page.add_family("blockd_drive_up", "1 if the drive and its node are up", drives);
         let metads = self.sample.metads.iter().filter_map(|sample| {
             Some((label("node", &sample.metad.as_ref()?.name), Gauge(sample.up.into())))
         });
         page.add_family("blockd_metad_up", "1 if the metad is in contact with the leader", metads);
+    }
+
+    fn add_drives(&self, page: &mut Page) {
+        let drives = self.sample.drives.iter().filter_map(|sample| sample.drive.as_ref()).map(|drive| {
+            let id = DriveId(drive.id).to_string();
+            (vec![("node", drive.node_name.clone()), ("drive", id), ("path", drive.path.clone())], drive)
+        });
+        let mut each = page.group(drives);
+        each.gauge("blockd_drive_up", "1 if the drive and its node are up", |drive| {
+            u64::from(matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining))
+        });
+        each.gauge("blockd_drive_read_errors", "Failed reads since the last clear", |drive| {
+            drive.errors.unwrap_or_default().read
+        });
+        each.gauge("blockd_drive_write_errors", "Failed writes since the last clear", |drive| {
+            drive.errors.unwrap_or_default().write
+        });
+        each.gauge("blockd_drive_checksum_errors", "Corrupt blocks since the last clear", |drive| {
+            drive.errors.unwrap_or_default().checksum
+        });
+        each.gauge("blockd_drive_last_scrub_timestamp_seconds", "When the last scrub ended, or 0", |drive| {
+            drive.last_scrub.unwrap_or_default().ended_ms / 1000
+        });
+        each.gauge("blockd_drive_last_scrub_bad_blocks", "Bad blocks that the last scrub found", |drive| {
+            drive.last_scrub.unwrap_or_default().bad_blocks
+        });
     }
 
     fn add_volumes(&self, page: &mut Page) {
