@@ -3,8 +3,10 @@
 //! See `docs/internals/consistency.md#corruption-and-repair`.
 
 use super::drive_file::{DriveFile, sole_replica, wait_until_idle};
+use crate::monitoring::status;
+use crate::monitoring::terminal::{SECRET_PATH, listen};
 use crate::{MIB, REPLICAS};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use e2e::{Cluster, Host, Json, eventually, load, prerequisites, qemu, wait_until};
 
 /// The guest rewrites only this many bytes at the start of the volume `busy`.
@@ -37,6 +39,45 @@ fn a_sole_replica_survives_the_loss_of_either_copy_of_its_metadata() -> Result<(
 }
 
 #[test]
+#[ignore = "waits for an alert, and restarts daemons"]
+fn a_drive_that_has_corrupted_blocks_is_reported_until_its_errors_are_cleared() -> Result<()> {
+    prerequisites::require(&["qemu-io"])?;
+    let cluster = Host::shared()?.cluster(3).drive_size("256MiB").start()?;
+    let (origin, alerts) = listen()?;
+    cluster.ctl(&format!("alert set chat webhook {origin}{SECRET_PATH}"))?;
+    cluster.create_volume("v", "16MiB")?;
+    let uri = cluster.uri("n1", "v");
+    let file = DriveFile::open(&cluster, "n1")?;
+    qemu::io(&uri, &["write -P 0x59 8M 80k", "flush"])?;
+    wait_until_idle(&cluster, "n1")?;
+    for (position, _) in file.scan(file.data_start..256 * MIB, &[0x59; 64])? {
+        file.flip_bit(position)?;
+    }
+    let drives = cluster.json("drive list")?;
+    let on_n1 = drives.list("drives")?.iter().find(|drive| drive["node"] == "n1");
+    let id = on_n1.context("n1 has no drive")?.string("id")?;
+    let show = || cluster.json(&format!("drive show {id}"));
+    wait_until("the repair of all 20 blocks", 60, || {
+        qemu::io(&uri, &["read -P 0x59 8M 80k"])?;
+        Ok(show()?["errors"]["repaired_blocks"] == 20)
+    })?;
+    wait_until("an alert that names the drive", 120, || {
+        let mut texts = alerts.try_iter().map(|alert| alert.to_string());
+        Ok(texts.any(|text| text.contains("DRIVE_ERRORS") && text.contains(id)))
+    })?;
+
+    cluster.kill("n1 m1 m2 m3")?;
+    cluster.start("m1 m2 m3 n1")?;
+    status::expect(&cluster, id, &["0 read, 0 write, 20 checksum"])?;
+    cluster.ctl(&format!("drive scrub {id} --wait 120s"))?;
+    let drive = show()?;
+    assert_eq!((drive.uint("errors/checksum")?, drive.uint("last_scrub/bad_blocks")?), (20, 0));
+    cluster.ctl(&format!("drive clear {id}"))?;
+    status::expect_healthy(&cluster)?;
+    cluster.destroy()
+}
+
+#[test]
 fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
     if !prerequisites::available(&["qemu-io"])? {
         return Ok(());
@@ -55,7 +96,8 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
         let status = cluster.json("status")?;
         let problems = status["problems"].to_string();
         ensure!(status["health"] == "HEALTH_ERR" && status.uint("volumes_unhealthy")? == 1, "{status}");
-        ensure!(problems.contains("blockctl volume recover payroll"), "{problems}");
+        ensure!(problems.contains("blockctl volume recover payroll --from payroll@good"), "{problems}");
+        ensure!(problems.contains(" at byte ") && problems.contains("payroll@bad"), "{problems}");
         ensure!(!problems.contains("DRIVE_BAD_BLOCKS"), "{problems}");
         Ok(())
     })?;

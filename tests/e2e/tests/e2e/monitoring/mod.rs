@@ -15,4 +15,4 @@ mod operations;
 mod prometheus;
 mod rules;
 pub mod status;
-mod terminal;
+pub mod terminal;

@@ -181,7 +181,19 @@ fn corrupt_archive(lab: &Lab, host: &Host, first_block: u64) -> Result<()> {
     })?;
     ctl(host, cluster::USUAL_SCRUB)?;
     // The scrub may not have reached every block yet, and the next fault needs three good copies.
-    patiently(|| ctl(host, "volume verify archive")).map(drop)
+    patiently(|| ctl(host, "volume verify archive"))?;
+
+    let drives = patiently(|| ctl(host, "drive list"))?;
+    let blamed = Vec::from_iter(drives.list("drives")?.iter().filter(|drive| !drive["errors"].is_null()));
+    ensure!(
+        blamed.len() == 1 && blamed[0]["node"] == host.name(),
+        "only {} should have errors: {drives}",
+        host.name()
+    );
+    let id = blamed[0].string("id")?;
+    // The end of the job also records the last errors, which would otherwise raise the warning again.
+    patiently(|| ctl(host, &format!("drive scrub {id} --wait")))?;
+    patiently(|| ctl(host, &format!("drive clear {id}"))).map(drop)
 }
 
 #[test]
