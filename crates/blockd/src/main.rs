@@ -64,6 +64,7 @@ fn run() -> anyhow::Result<ExitCode> {
     if let Err(error) = platform::priority::become_io_flusher() {
         tracing::info!(%error, "without CAP_SYS_RESOURCE, kernel devices can hang when this host is short of memory");
     }
+    logging::write_in_background().context("cannot start the thread that writes the log")?;
     let outcome = startup::run(&config, arguments.config, log, |params| {
         let mut node = node::Node::new(params, sys::now());
         node.set_saturation_threshold(config.shard_saturation_percent);

@@ -56,6 +56,7 @@ fn run() -> anyhow::Result<ExitCode> {
     platform::heap::manage(Heaps::PerThread).context("cannot start the thread that releases free memory")?;
     disable_huge_pages();
     raise_file_limit();
+    platform::logging::write_in_background().context("cannot start the thread that writes the log")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("metad")
@@ -140,6 +141,7 @@ async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Res
         // disk.
         signals.stop(&path, &log).await;
         tracing::warn!("received a second stop signal; exiting immediately");
+        platform::logging::flush();
         std::process::exit(1);
     });
     platform::notify_ready();

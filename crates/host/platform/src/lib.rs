@@ -59,6 +59,7 @@ pub enum LogFormat {
 /// Converts the result of a program into its exit code. An error is printed to stderr with one line per cause
 /// and without a backtrace.
 pub fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
+    logging::flush();
     result.unwrap_or_else(|error| {
         eprintln!("error: {error}");
         for (outer, cause) in error.chain().zip(error.chain().skip(1)) {
@@ -81,6 +82,7 @@ pub fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
 pub fn abort_on_panic() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
+        logging::flush();
         default_hook(info);
         std::process::abort();
     }));

@@ -7,6 +7,9 @@
 //! [`set_node_names`] has supplied it.
 //!
 //! If stderr leads to the journal, each line starts with its priority, so that `journalctl --priority` can select it.
+//!
+//! A write to stderr blocks when the disk of the log file or of the journal hangs. Daemons on which other hosts depend
+//! therefore call [`write_in_background`].
 
 use crate::LogFormat;
 use crate::locked;
@@ -16,7 +19,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -35,6 +39,59 @@ static NODE_NAMES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new())
 /// The number of lines that [`recent`] returns at most.
 const RECENT_LINES: usize = 2000;
 static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+
+/// The number of lines that can wait for the background thread. Further ones reach only [`recent`].
+const QUEUE_LINES: usize = 1024;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+static QUEUE: OnceLock<mpsc::SyncSender<String>> = OnceLock::new();
+/// The number of lines that are queued or being written.
+static UNWRITTEN: AtomicUsize = AtomicUsize::new(0);
+/// The number of lines that have found the queue full, and are not reported yet.
+static DROPPED: AtomicUsize = AtomicUsize::new(0);
+static FILE: Mutex<Option<LogFile>> = Mutex::new(None);
+
+/// Leaves all further writes to a thread, so that logging never blocks. Call [`flush`] before the process exits.
+///
+/// # Errors
+/// Fails if the thread cannot be started.
+pub fn write_in_background() -> std::io::Result<()> {
+    let (queue, lines) = mpsc::sync_channel::<String>(QUEUE_LINES);
+    std::thread::Builder::new().name("log".into()).spawn(move || {
+        for line in lines {
+            write_line(&line);
+            if UNWRITTEN.fetch_sub(1, Ordering::SeqCst) == 1 && DROPPED.load(Ordering::SeqCst) > 0 {
+                let count = DROPPED.swap(0, Ordering::SeqCst);
+                tracing::warn!(count, "log lines were dropped because the log did not accept them in time");
+            }
+        }
+    })?;
+    QUEUE.get_or_init(|| queue);
+    Ok(())
+}
+
+/// Waits for up to a second until the background thread has written all lines.
+pub fn flush() {
+    let started = Instant::now();
+    while UNWRITTEN.load(Ordering::SeqCst) > 0 && started.elapsed() < FLUSH_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn submit_line(line: String) {
+    let Some(queue) = QUEUE.get() else { return write_line(&line) };
+    UNWRITTEN.fetch_add(1, Ordering::SeqCst);
+    if queue.try_send(line).is_err() {
+        DROPPED.fetch_add(1, Ordering::SeqCst);
+        UNWRITTEN.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+fn write_line(line: &str) {
+    let mut file = locked(&FILE);
+    // Errors are ignored because there is nowhere left to report them.
+    let _ = std::io::stderr().write_all(line.as_bytes());
+    file.iter_mut().for_each(|file| file.count(line));
+}
 
 /// Returns the most recent lines of this process's log, oldest first, for support bundles.
 #[must_use]
@@ -70,12 +127,8 @@ pub(crate) fn parse_filter(filter: &str) -> Result<Targets, ParseError> {
 /// Installs the process-wide logger. `filter` uses the syntax of [`Targets`].
 pub fn start(filter: &str, format: LogFormat) -> FilterHandle {
     let (filter, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
-    let layer = LineLayer {
-        format,
-        is_journal: is_journal(),
-        limits: Mutex::default(),
-        out: Mutex::new(LogFile::from_environment()),
-    };
+    let layer = LineLayer { format, is_journal: is_journal(), limits: Mutex::default() };
+    *locked(&FILE) = LogFile::from_environment();
     let subscriber = Registry::default().with(filter).with(layer);
     // This fails only if a logger is already installed, which happens in tests. That logger stays in place.
     let _ = tracing::subscriber::set_global_default(subscriber);
@@ -107,7 +160,6 @@ struct LineLayer {
     format: LogFormat,
     is_journal: bool,
     limits: Mutex<HashMap<tracing::callsite::Identifier, RateLimit>>,
-    out: Mutex<Option<LogFile>>,
 }
 
 /// The token bucket of one log statement.
@@ -156,10 +208,7 @@ impl<S: Subscriber> Layer<S> for LineLayer {
             LogFormat::Json => json(since, event.metadata(), &fields),
         };
         let prefix = if self.is_journal { priority(*event.metadata().level()) } else { "" };
-        let mut file = locked(&self.out);
-        // Errors are ignored because there is nowhere left to report them.
-        let _ = std::io::stderr().write_all([prefix, line.as_str()].concat().as_bytes());
-        file.iter_mut().for_each(|file| file.count(&line));
+        submit_line([prefix, line.as_str()].concat());
         let mut recent = locked(&RECENT);
         if recent.len() == RECENT_LINES {
             recent.pop_front();

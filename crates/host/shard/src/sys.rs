@@ -232,8 +232,9 @@ pub fn descriptors() -> u64 {
     files.rlim_cur
 }
 
-/// Exits immediately, without running destructors or exit handlers.
+/// Flushes the log and exits, without running destructors or exit handlers.
 pub fn exit_now(code: i32) -> ! {
+    platform::logging::flush();
     // SAFETY: `_exit` has no preconditions and does not return. The kernel finishes any I/O in flight.
     unsafe { libc::_exit(code) }
 }

@@ -4,7 +4,9 @@
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
-use std::os::unix::net::UnixDatagram;
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -26,13 +28,23 @@ impl Daemon {
     }
 
     fn start_with(dir: &Path, config: &str, args: &[&str], variables: &[(&str, &str)]) -> Daemon {
+        let file = File::options().create(true).append(true).open(dir.join("log")).unwrap();
+        Daemon::start_logging_to(file.into(), dir, config, args, variables)
+    }
+
+    fn start_logging_to(
+        file: OwnedFd,
+        dir: &Path,
+        config: &str,
+        args: &[&str],
+        variables: &[(&str, &str)],
+    ) -> Daemon {
         let path = dir.join("metad.toml");
         std::fs::write(&path, config).unwrap();
         let log = dir.join("log");
         let socket = dir.join("notify");
         let notify = UnixDatagram::bind(&socket).unwrap();
         notify.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        let file = File::options().create(true).append(true).open(&log).unwrap();
         let child = Command::new(METAD)
             .arg("--config")
             .arg(&path)
@@ -109,6 +121,20 @@ fn the_watchdog_is_fed_repeatedly() {
     let dir = tempfile::tempdir().unwrap();
     let metad = Daemon::start_with(dir.path(), &config("warn"), &[], &[("WATCHDOG_USEC", "200000")]);
     assert_eq!([metad.notification(), metad.notification()], ["WATCHDOG=1\n"; 2]);
+}
+
+#[test]
+fn a_log_that_accepts_nothing_does_not_block_the_daemon() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut journal, _unread) = UnixStream::pair().unwrap();
+    journal.set_nonblocking(true).unwrap();
+    while journal.write_all(b"x").is_ok() {}
+    journal.set_nonblocking(false).unwrap();
+    // metad logs a line before each of its notifications.
+    let mut metad = Daemon::start_logging_to(journal.into(), dir.path(), &config("info"), &[], &[]);
+    metad.signal(Signal::TERM);
+    assert_eq!(metad.notification(), "STOPPING=1\n");
+    assert!(metad.child.wait().unwrap().success());
 }
 
 #[test]
