@@ -177,6 +177,7 @@ impl Metad {
             let _ = drained.send(());
         };
         let voters = tokio::spawn(crate::voters::run(self.running.members.clone(), self.node.driver.clone()));
+        let space = tokio::spawn(self.running.members.transport.state_dirs.clone().keep_measured());
         let key_checks = tokio::spawn(crate::features::keys::run(self.running.members.clone()));
         let procedures = tokio::spawn(crate::features::hosts::runner::run(self.cluster.clone()));
         let hardware = tokio::spawn(crate::features::hosts::drives::follow_hardware(self.cluster));
@@ -194,6 +195,7 @@ impl Metad {
             e = fatal(&self.raft) => Err(e),
         };
         voters.abort();
+        space.abort();
         key_checks.abort();
         procedures.abort();
         hardware.abort();

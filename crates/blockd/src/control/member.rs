@@ -106,6 +106,8 @@ pub struct Member {
     pub mounts: Mounts,
     /// The node's state directory.
     pub state: Arc<StateDir>,
+    /// The latest measurement of its file system. Heartbeats must not wait for that disk.
+    pub(super) state_dir_space: Mutex<Option<FileSystemSpace>>,
     /// The nodes of the cluster and the ids of their keys. It is empty until metad has sent them.
     pub(super) members: watch::Sender<BTreeMap<NodeId, u128>>,
     shards: Group,
@@ -148,6 +150,7 @@ impl Member {
             registration: request,
             mounts: Mounts::default(),
             state,
+            state_dir_space: Mutex::default(),
             placement: Mutex::default(),
             combiner: Mutex::new(Combiner::new(shards.count())),
             shards,
@@ -430,8 +433,7 @@ impl Member {
             Combined::Send { mut request, waiters } => {
                 if let MetaRequest::Heartbeat { drives, state_dir, .. } = &mut request {
                     drives.iter_mut().for_each(|status| status.grown_by = self.mounts.grown_by(status.drive));
-                    *state_dir = platform::files::space(self.state.dir.path())
-                        .map(|(free, total)| FileSystemSpace { free, total });
+                    *state_dir = *locked(&self.state_dir_space);
                     // No event tells that a disconnected client has exited. Checking now needs no timer of its own.
                     self.check_clients.notify_one();
                 }

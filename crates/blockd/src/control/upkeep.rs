@@ -3,6 +3,8 @@
 
 use super::member::Member;
 use crate::shard_count::Policy;
+use platform::locked;
+use proto::control::health::FileSystemSpace;
 use shard::to_control::ToControl;
 use shard::to_shard::ToShard;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub fn spawn(member: &Arc<Member>, shard_policy: Policy) {
     tokio::spawn(feed_watchdog(member.clone()));
     tokio::spawn(measure_drives(member.clone()));
+    tokio::spawn(measure_state_dir(member.clone()));
     tokio::spawn(forget_removed_drives(member.clone()));
     tokio::spawn(store_metad_addresses(member.clone()));
     tokio::spawn(store_members(member.clone()));
@@ -37,6 +40,17 @@ async fn measure_drives(member: Arc<Member>) {
     loop {
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         super::growth::measure(&member).await;
+    }
+}
+
+/// Measures the free space of the system disk, for the next heartbeat.
+async fn measure_state_dir(member: Arc<Member>) {
+    loop {
+        let state = member.state.clone();
+        let measured = tokio::task::spawn_blocking(move || platform::files::space(state.dir.path())).await;
+        let space = measured.ok().flatten().map(|(free, total)| FileSystemSpace { free, total });
+        *locked(&member.state_dir_space) = space;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
     }
 }
 

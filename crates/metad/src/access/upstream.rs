@@ -65,6 +65,8 @@ pub struct Upstream {
     state_dir: PathBuf,
     own: Advertised,
     known: Arc<Mutex<Known>>,
+    /// Held while the voters' file is replaced.
+    storing: Arc<Mutex<()>>,
 }
 
 /// Records the voters in the state directory `dir`.
@@ -109,7 +111,7 @@ impl Upstream {
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         let voters = lines.filter_map(|(id, address)| Some((id.parse().ok()?, address.into()))).collect();
         let known = Arc::new(Mutex::new(Known { voters, ..Known::default() }));
-        Ok(Upstream { transport, leadership, state_dir: dir.into(), own, known })
+        Ok(Upstream { transport, leadership, state_dir: dir.into(), own, known, storing: Arc::default() })
     }
 
     /// Returns the voters as the leader last reported them.
@@ -118,7 +120,7 @@ impl Upstream {
         locked(&self.known).voters.clone().into_iter().map(member).collect()
     }
 
-    /// Replaces the known voters.
+    /// Replaces the known voters. They are stored in the background, so that a hanging disk blocks no request.
     pub fn set_voters(&self, voters: &[MetadMember]) {
         let new: BTreeMap<_, _> = voters.iter().map(|voter| (voter.id, voter.address.clone())).collect();
         let mut known = locked(&self.known);
@@ -127,9 +129,13 @@ impl Upstream {
         }
         known.channels.retain(|address, _| new.values().any(|current| current == address));
         known.voters = new;
-        if let Err(error) = store_voters(&self.state_dir, voters) {
-            tracing::warn!(%error, "cannot record the voters' addresses in state_dir");
-        }
+        let this = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let _storing = locked(&this.storing);
+            if let Err(error) = store_voters(&this.state_dir, &this.voters()) {
+                tracing::warn!(%error, "cannot record the voters' addresses in state_dir");
+            }
+        });
     }
 
     /// Returns the leader according to Raft. A metad outside the group is not notified of changes.

@@ -144,7 +144,8 @@ impl RaftStateMachine<Types> for StateMachine {
         let (rows, state) = blocking(move || load(&file)).await?.map_err(snapshot_error)?;
         let applied = Applied { last: meta.last_log_id, membership: meta.last_membership.clone() };
         self.db.write(Write::Install { rows, applied }).await.map_err(snapshot_error)?;
-        self.snapshots.make_current(&snapshot).map_err(snapshot_error)?;
+        let snapshots = self.snapshots.clone();
+        blocking(move || snapshots.make_current(&snapshot)).await?.map_err(snapshot_error)?;
         self.call(|done| MachineCall::Install { state, done }).await
     }
 

@@ -12,6 +12,7 @@ use api::v1::snapshot_part::Part;
 use api::v1::{RaftEnvelope, RaftRequest, RaftResponse, SnapshotHead, SnapshotPart};
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Initial members legitimately have an empty log during the first election and may receive the first entries
@@ -91,19 +92,21 @@ impl RaftRpc {
         mut parts: Streaming<SnapshotPart>,
     ) -> Result<Vec<u8>, Status> {
         let call: SnapshotCall = network::decode(&head.payload)?;
-        let file = self.snapshots.begin().map_err(internal)?;
+        let snapshots = self.snapshots.clone();
+        let file = spawn_blocking(move || snapshots.begin()).await.map_err(internal)?.map_err(internal)?;
         let snapshot = openraft::Snapshot { meta: call.meta, snapshot: Box::new(file.clone()) };
         let result = match receive_chunks(&file, &mut parts).await {
             Ok(()) => Ok(network::encode(&self.raft.install_full_snapshot(call.vote, snapshot).await)),
             Err(e) => Err(e),
         };
-        self.snapshots.discard(&file);
+        let snapshots = self.snapshots.clone();
+        spawn_blocking(move || snapshots.discard(&file));
         result
     }
 }
 
 /// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.
-async fn receive_chunks(mut file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
+async fn receive_chunks(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
     let mut length = 0_u64;
     let mut crc = 0;
     while let Some(part) = parts.message().await? {
@@ -111,7 +114,11 @@ async fn receive_chunks(mut file: &SnapshotFile, parts: &mut Streaming<SnapshotP
             Some(Part::Chunk(chunk)) => {
                 length += chunk.len() as u64;
                 crc = crc32c::crc32c_append(crc, &chunk);
-                file.write_all(&chunk).map_err(internal)?;
+                let file = file.clone();
+                spawn_blocking(move || (&file).write_all(&chunk))
+                    .await
+                    .map_err(internal)?
+                    .map_err(internal)?;
             }
             Some(Part::Tail(tail)) if tail.length == length && tail.crc32c == crc => return Ok(()),
             Some(Part::Tail(_)) => return Err(Status::data_loss("the snapshot was corrupted in transit")),

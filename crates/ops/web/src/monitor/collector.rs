@@ -136,7 +136,8 @@ impl Monitor {
                 forecast_at = started + FORECAST_INTERVAL;
             }
             if started >= save_at {
-                self.save().await;
+                // A hanging disk must not stop the polls. The write continues on its thread.
+                let _ = tokio::time::timeout(REPORT_INTERVAL, self.save()).await;
                 save_at = started + SAVE_INTERVAL;
             }
             self.publish(control.call(SampleRequest {}, Rpc::sample).await);
