@@ -243,6 +243,12 @@ impl Service {
         self.core.admit_process(state, request)
     }
 
+    /// Records that this metad's disk and links worked at `at`. Once that has been reported, a node's silence counts
+    /// only while further reports arrive, about once a second.
+    pub fn note_working(&mut self, at: Time) {
+        self.core.note_working(at);
+    }
+
     /// Returns the next effect to perform.
     #[must_use]
     pub fn poll(&mut self) -> Option<ServiceEffect> {

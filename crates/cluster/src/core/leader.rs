@@ -83,6 +83,8 @@ pub(crate) struct Core {
     /// Since when this process has been listening without a stall. Missing heartbeats count only from this
     /// time.
     pub(crate) since: Time,
+    /// When this metad's disk and links were last shown to work. `None` if the I/O layer does not test them.
+    pub(crate) worked_at: Option<Time>,
     pub(crate) now: Time,
     pub(crate) wall_ms: u64,
     /// The cluster's feature level as of the current event.

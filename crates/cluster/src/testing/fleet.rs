@@ -48,6 +48,8 @@ pub struct FakeSession {
 #[derive(Clone, Default)]
 pub struct FakeNode {
     pub up: bool,
+    /// Whether its heartbeats fail to reach the leader.
+    pub heartbeats_lost: bool,
     /// The process number, incremented at each start.
     pub process: u64,
     /// The id of the drive's latest mount.
@@ -931,7 +933,7 @@ impl Fleet {
             let up: Vec<NodeId> = self.nodes.iter().filter(|(_, n)| n.up).map(|(n, _)| *n).collect();
             let heartbeat = self.now >= self.next_heartbeat;
             for id in up {
-                if heartbeat {
+                if heartbeat && !self.nodes[&id].heartbeats_lost {
                     self.heartbeat(id);
                 }
                 self.tick_node(id);

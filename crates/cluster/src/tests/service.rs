@@ -92,6 +92,45 @@ fn a_new_leader_waits_a_full_timeout_before_marking_nodes_down() {
 }
 
 #[test]
+fn a_node_that_its_peers_reach_gets_time_to_find_a_new_leader() {
+    let mut fleet = Fleet::new(3);
+    fleet.node_mut(3).heartbeats_lost = true;
+    fleet.change_leader();
+    fleet.run(Span::secs(7));
+    assert!(!fleet.state.node_down(NodeId(3)));
+    fleet.until("down", 3, |fleet| fleet.state.node_down(NodeId(3)));
+}
+
+/// Runs with a leader whose disk and links pass a test every second.
+fn run_working(fleet: &mut Fleet, secs: u64) {
+    for _ in 0..secs {
+        fleet.service.note_working(fleet.now);
+        fleet.run(Span::secs(1));
+    }
+}
+
+#[test]
+fn silence_during_a_stall_of_the_leader_does_not_count() {
+    let mut fleet = Fleet::new(3);
+    run_working(&mut fleet, 10);
+    fleet.node_mut(2).heartbeats_lost = true;
+    fleet.kill(3);
+    fleet.run(Span::secs(20));
+    run_working(&mut fleet, 1);
+    assert!(fleet.state.nodes().values().all(|node| node.down.is_none()));
+    fleet.node_mut(2).heartbeats_lost = false;
+    run_working(&mut fleet, 2);
+    assert_eq!([2, 3].map(|n| fleet.state.node_down(NodeId(n))), [false, true]);
+}
+
+#[test]
+fn a_leader_that_stays_stalled_still_finds_a_dead_node() {
+    let mut fleet = Fleet::new(3);
+    run_working(&mut fleet, 10);
+    assert!(fleet.kill_until_down(3, 35) > Span::secs(20));
+}
+
+#[test]
 fn a_paused_leader_does_not_mark_nodes_down() {
     let mut fleet = Fleet::new(3);
     fleet.now = fleet.now + Span::secs(60);

@@ -6,7 +6,8 @@
 //! - A node is down if *this leader* has received no heartbeat from it for a full period, or if it has
 //!   reached fewer than half of its live peers over the data network for that long.
 //!   For a new leader, the period starts with the first heartbeat from any node, because the nodes have to
-//!   find it first.
+//!   find it first. A node that its peers still reach gets longer for that.
+//! - Silence may be the fault of the leader's own disk or links. It counts only if these have worked since it began.
 //! - A drive is down if its node reports that it failed, or has not served it for a full period.
 //!
 //! A wrong conclusion can affect availability, but never consistency.
@@ -23,6 +24,7 @@ use crate::stored::{
 };
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{DriveStatus, SessionState, SessionStatus, WatchUpdate};
+use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, NodeId, ProcessNumber, Span, Time};
 use schema::rows::DownCause;
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,6 +123,11 @@ const CLOSING_TIMEOUT: Span = Span::secs(3);
 /// How long a new leader waits for its first heartbeat before the `node_dead` period starts without one.
 const FIRST_HEARTBEAT_WAIT: Span = Span::secs(8);
 
+/// A leader is stalled if its disk and links have not been shown to work for this long.
+const STALL_AFTER: Span = Span::secs(2);
+/// A leader that stays stalled for this long has no successor, and must act on the heartbeats that it gets.
+const STALL_MAX: Span = Span::secs(30);
+
 /// After a check of all nodes, the next one waits a millisecond for each this many nodes. Checking all nodes at every
 /// heartbeat would take time in proportion to the square of their number.
 const NODES_PER_MS: usize = 20;
@@ -140,9 +147,30 @@ impl Core {
         }
     }
 
+    /// Restarts the listening period at the end of a stall, during which the nodes may have looked for another leader.
+    pub(crate) fn note_working(&mut self, at: Time) {
+        if self.worked_at.is_some_and(|before| at >= before + STALL_AFTER) {
+            self.since = self.since.max(at);
+        }
+        self.worked_at = self.worked_at.max(Some(at));
+    }
+
+    /// Returns whether the silence of a node since `last` may be no fault of that node.
+    fn is_silence_excused(&self, state: &MetaState, node: NodeId, last: Time) -> bool {
+        // Half an interval is the margin for a heartbeat that is sent late.
+        let overdue_at = last + Span(HEARTBEAT_INTERVAL.0 * 3 / 2);
+        let is_unproven = self.worked_at.is_some_and(|at| at < overdue_at && self.now < at + STALL_MAX);
+        let is_searching = self.now < self.leader_since + FIRST_HEARTBEAT_WAIT
+            && !self.liveness.heartbeats.contains_key(&node)
+            && self.liveness.is_reached(self.now, state, node);
+        is_unproven || is_searching
+    }
+
     /// Returns whether this leader has listened long enough for a missing heartbeat to indicate a failure.
     pub(crate) fn has_listened_full_period(&self, state: &MetaState) -> bool {
-        self.now.since(self.since) >= state.settings().node_dead()
+        let is_stalled =
+            self.worked_at.is_some_and(|at| (at + STALL_AFTER..at + STALL_MAX).contains(&self.now));
+        !is_stalled && self.now.since(self.since) >= state.settings().node_dead()
     }
 
     pub(crate) fn maintain_liveness(&mut self, state: &MetaState) {
@@ -213,7 +241,7 @@ impl Core {
         if silent || isolated_since.is_some() {
             self.liveness.stable_since.remove(&id);
         }
-        if node.down.is_none() && (silent || isolated) {
+        if node.down.is_none() && (isolated || (silent && !self.is_silence_excused(state, id, last))) {
             let cause = if silent { DownCause::NoHeartbeat } else { DownCause::Isolated };
             self.propose_internal(
                 ProposalKey::Node(id),
