@@ -258,6 +258,28 @@ impl Driver {
         stream
     }
 
+    /// Reports that this metad's disk and links worked at `at`.
+    pub fn note_working(&self, at: std::time::Instant) {
+        send(&self.calls, move |task| {
+            let age = u64::try_from(at.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            let at = Time(task.now().0.saturating_sub(age));
+            task.service.note_working(at);
+        });
+    }
+
+    /// Ends the requests that still wait for their commands, so that the callers retry at the next leader. Raft reports
+    /// no outcome while its disk hangs or it has no quorum.
+    pub fn release_callers(&self) {
+        send(&self.calls, |task| {
+            for done in std::mem::take(&mut task.nodes).into_values() {
+                let _ = done.send(MetaResponse::Unavailable);
+            }
+            for done in std::mem::take(&mut task.admins).into_values() {
+                let _ = done.send(Some(Err(AdminRefusal::OutcomeUnknown)));
+            }
+        });
+    }
+
     /// Reports that this metad has gained or lost leadership.
     pub fn set_leader(&self, is_leader: bool) {
         send(&self.calls, move |task| {

@@ -116,6 +116,12 @@ impl Host {
         move || local.running().map(|running| running.members.raft.clone())
     }
 
+    /// Returns a function that takes the write lock of an enrolled metad's database. To Raft, that is a hanging disk.
+    pub fn database_lock(&self) -> impl Fn() -> Option<redb::WriteTransaction> + Send + Sync + use<> {
+        let local = self.local.clone();
+        move || local.running()?.backups.db.lock().ok()
+    }
+
     /// Serves requests until `stop` completes, and then shuts Raft down.
     ///
     /// # Errors

@@ -19,6 +19,7 @@
 //! - Votes and log entries reach the disk in the order in which Raft submitted them.
 //! - Reads are served only after the leader has confirmed its leadership with a quorum.
 //! - A member that the others cannot connect to neither disturbs the leader nor leads.
+//! - A leader with a faulty disk or faulty links gives way if another voter works, and redirects its clients.
 //! - Raft messages that are addressed to another metad or another cluster are rejected.
 //! - Without a certificate, a TCP client can only present a join token.
 #![forbid(unsafe_code)]

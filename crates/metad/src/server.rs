@@ -11,6 +11,7 @@ use crate::monitoring::Observer;
 use crate::raft::database::Db;
 use crate::raft::election::Elections;
 use crate::raft::network::{Network, Transport};
+use crate::raft::peer_checks::PeerChecks;
 use crate::raft::provenance::Provenance;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::state_dirs::StateDirs;
@@ -87,7 +88,8 @@ impl Metad {
         let (db, state, provenance) = tokio::task::spawn_blocking(move || load(&path)).await??;
         let verdict = Arc::new(Verdict::load(dir, &state).context("cannot read the state directory")?);
 
-        let transport = Transport::new(id, StateDirs::new(dir), tls);
+        let election_timeout = Duration::from_millis(config.election_ms);
+        let transport = Transport::new(id, StateDirs::new(dir), tls, db.timer.clone(), election_timeout);
         let (calls, machine) = mpsc::channel(16);
         let driver =
             Driver::start(state, machine, transport.raft.clone(), transport.cluster.clone(), verdict.clone());
@@ -103,7 +105,7 @@ impl Metad {
         transport.raft.set(raft.clone()).map_err(|_| anyhow!("the Raft handle was already set"))?;
         let elections = Elections::new(raft.clone(), transport.clone(), provenance);
         tokio::spawn(elections.clone().run());
-        let timeout = Duration::from_millis(3 * config.election_ms);
+        let timeout = election_timeout * 3;
         let leadership =
             Leadership::new(raft.clone(), transport.clone(), elections.clone(), verdict, timeout);
         let observer = Arc::<Observer>::default();
@@ -127,7 +129,7 @@ impl Metad {
             peer_timeout: timeout,
             changing: Arc::default(),
         };
-        let backups = Backups { members: members.clone(), db, snapshots: snapshots.clone() };
+        let backups = Backups { members: members.clone(), db: db.clone(), snapshots: snapshots.clone() };
         let nbd_addresses = NbdAddresses::default();
         let cluster = ClusterRpc {
             driver: driver.clone(),
@@ -142,7 +144,7 @@ impl Metad {
             audit: tokio::spawn(crate::audit::run(members.clone(), config.clone())).abort_handle(),
             running: Running { driver: driver.clone(), members: members.clone(), backups, admin },
             node: NodeRpc { driver, leadership, nbd_addresses, observer, members },
-            peers: RaftRpc::new(transport, elections.clone(), raft.clone(), snapshots),
+            peers: RaftRpc::new(transport, elections.clone(), raft.clone(), snapshots, db),
             elections,
             follow,
             renewal,
@@ -159,7 +161,16 @@ impl Metad {
         listener: TcpListener,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
-        tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone()));
+        let db = self.running.backups.db.clone();
+        tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone(), db.timer.clone()));
+        let peer_checks = PeerChecks {
+            raft: self.raft.clone(),
+            transport: self.running.members.transport.clone(),
+            elections: self.elections.clone(),
+            driver: self.node.driver.clone(),
+            db,
+        };
+        let peer_checks = tokio::spawn(peer_checks.run());
         tokio::spawn(crate::features::health::diagnosis::run(self.running.members.clone()));
         tokio::spawn(crate::features::volumes::growth::run(self.running.members.clone()));
         tokio::spawn(crate::versions::run(self.running.members.clone()));
@@ -194,6 +205,7 @@ impl Metad {
             () = drain_timeout => Ok(()),
             e = fatal(&self.raft) => Err(e),
         };
+        peer_checks.abort();
         voters.abort();
         space.abort();
         key_checks.abort();

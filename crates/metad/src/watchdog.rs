@@ -1,6 +1,8 @@
 //! Feeds systemd's watchdog for as long as the tasks that process requests are running.
 
 use crate::driver::Driver;
+use crate::raft::disk_timer::DiskTimer;
+use crate::raft::fitness::TICK;
 use crate::raft::types::Raft;
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -23,10 +25,24 @@ impl Timer {
 }
 
 /// Feeds the watchdog after each round trip through the driver and Raft's core task. Returns when one has stopped.
-pub async fn feed(driver: Driver, raft: Raft) {
+///
+/// Raft may also wait for the disk. A new process could not even start then, while this one names the fault and
+/// forwards the requests of its host to the leader.
+pub async fn feed(driver: Driver, raft: Raft, disk: DiskTimer) {
     let mut timer = Timer::new();
-    while timer.0.is_some() && driver.read(|_| ()).await.is_ok() && raft.with_raft_state(|_| ()).await.is_ok()
-    {
+    while timer.0.is_some() && driver.read(|_| ()).await.is_ok() {
+        let disk_stalls = async {
+            while disk.pending() < TICK {
+                tokio::time::sleep(TICK).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = disk_stalls => {}
+            result = raft.with_raft_state(|_| ()) => if result.is_err() {
+                return;
+            },
+        }
         platform::notify_alive();
         timer.tick().await;
     }

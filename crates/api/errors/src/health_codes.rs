@@ -209,6 +209,11 @@ health_codes! {
     /// count as able to take over from the leader.
     METAD_BEHIND "metad is lagging"
 
+    /// Writes to the metad's `state_dir` take at least 400 milliseconds, or do not complete. Check the system disk of
+    /// its host, the kernel log, and other programs that write to that disk. The volumes' data is not affected. Such a
+    /// metad leads only if no majority of the voters is much faster, and catches up when its disk recovers.
+    METAD_DISK_SLOW "The system disk of a metad is slow or hangs"
+
     /// Start the metad. If it is permanently gone, remove it with `blockctl cluster remove-metad`, or its whole
     /// host with `blockctl node remove`. A standby, or the next host to join, then becomes a voter.
     METAD_DOWN "metad is not responding"
@@ -217,6 +222,11 @@ health_codes! {
     /// `blockctl cluster join`. With `--witness`, a small machine without drives is enough. If `status`
     /// lists a standby, the leader cannot connect to it, or the setting `auto_voters` is off.
     METAD_FEW "Too few metads"
+
+    /// The metad runs, but large messages between it and another voter are lost or late, in one direction or in both.
+    /// Check the MTU, the firewalls and the latency between their addresses. The volumes' data is not affected, but
+    /// the metads may not survive the loss of another voter.
+    METAD_NOT_REPLICATING "metad cannot exchange log entries"
 
     /// The dashboard and the alerts report this when their metad cannot reach a leader. Attached volumes keep
     /// working, but nothing can be attached or changed, and a further failure blocks I/O. Start the metads that are

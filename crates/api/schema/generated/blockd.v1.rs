@@ -399,6 +399,9 @@ pub struct MetadInfo {
     /// Index of the last log entry that the current Raft snapshot covers.
     #[prost(uint64, tag = "10")]
     pub snapshot: u64,
+    /// How long a write to its state directory takes or has been waiting, in milliseconds. 0 unless the disk is slow.
+    #[prost(uint64, tag = "510")]
+    pub disk_delay_ms: u64,
     /// The members of the Raft group.
     #[prost(message, repeated, tag = "11")]
     pub members: ::prost::alloc::vec::Vec<MetadMember>,
@@ -14591,7 +14594,7 @@ impl ::prost::Name for RaftEnvelope {
         "/blockd.v1.RaftEnvelope".into()
     }
 }
-/// The request of every call except `Snapshot`.
+/// The request of every call except `CheckPeer` and `Snapshot`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftRequest {
     /// Identifies the sender, the receiver and the cluster.
@@ -14611,6 +14614,64 @@ impl ::prost::Name for RaftRequest {
         "/blockd.v1.RaftRequest".into()
     }
 }
+/// The request of `CheckPeer`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckPeerRequest {
+    /// Identifies the sender, the receiver and the cluster.
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<RaftEnvelope>,
+    /// Bytes without meaning, which make the message larger than a packet.
+    #[prost(bytes = "vec", tag = "2")]
+    pub padding: ::prost::alloc::vec::Vec<u8>,
+    /// Whether the sender leads, and a slow disk delays its heartbeats. The receiver then postpones its election.
+    #[prost(bool, tag = "3")]
+    pub keeps_leading: bool,
+    /// Whether the receiver should time a write, because the sender is looking for a successor.
+    #[prost(bool, tag = "4")]
+    pub test_disk: bool,
+}
+impl ::prost::Name for CheckPeerRequest {
+    const NAME: &'static str = "CheckPeerRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CheckPeerRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CheckPeerRequest".into()
+    }
+}
+/// What a metad knows about its own ability to work.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadCondition {
+    /// The term of its Raft vote.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The metad for which it has voted.
+    #[prost(uint64, tag = "2")]
+    pub voted_for: u64,
+    /// Whether that metad has won the election.
+    #[prost(bool, tag = "3")]
+    pub is_elected: bool,
+    /// The duration of its current or its latest database write, whichever is longer, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub disk_delay_ms: u64,
+    /// The voters that have passed its latest check.
+    #[prost(uint64, repeated, tag = "5")]
+    pub reached: ::prost::alloc::vec::Vec<u64>,
+    /// The voters that have failed its latest check.
+    #[prost(uint64, repeated, tag = "6")]
+    pub missed: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for MetadCondition {
+    const NAME: &'static str = "MetadCondition";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MetadCondition".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MetadCondition".into()
+    }
+}
 /// The response to any Raft call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftResponse {
@@ -14623,6 +14684,9 @@ pub struct RaftResponse {
     /// Size of that file system in bytes, or 0 if it is unknown.
     #[prost(uint64, tag = "101")]
     pub state_dir_total: u64,
+    /// The responder's condition. Set only for `Append` and `CheckPeer`.
+    #[prost(message, optional, tag = "510")]
+    pub condition: ::core::option::Option<MetadCondition>,
 }
 impl ::prost::Name for RaftResponse {
     const NAME: &'static str = "RaftResponse";

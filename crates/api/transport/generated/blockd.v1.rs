@@ -3762,6 +3762,14 @@ pub mod raft_service_client {
         ) -> std::result::Result<tonic::Response<super::RaftResponse>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.RaftService/Probe", request.into_request()).await
         }
+        /// Tests whether large messages pass in both directions, and returns the receiver's condition. It needs neither the
+        /// receiver's disk nor its Raft instance. The payload of the response repeats the padding.
+        pub async fn check_peer(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckPeerRequest>,
+        ) -> std::result::Result<tonic::Response<super::RaftResponse>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RaftService/CheckPeer", request.into_request()).await
+        }
         /// Makes the receiver use new addresses for some members until the Raft log records them.
         pub async fn readdress(
             &mut self,
@@ -3821,6 +3829,12 @@ pub mod raft_service_server {
         async fn probe(
             &self,
             request: tonic::Request<super::RaftRequest>,
+        ) -> std::result::Result<tonic::Response<super::RaftResponse>, tonic::Status>;
+        /// Tests whether large messages pass in both directions, and returns the receiver's condition. It needs neither the
+        /// receiver's disk nor its Raft instance. The payload of the response repeats the padding.
+        async fn check_peer(
+            &self,
+            request: tonic::Request<super::CheckPeerRequest>,
         ) -> std::result::Result<tonic::Response<super::RaftResponse>, tonic::Status>;
         /// Makes the receiver use new addresses for some members until the Raft log records them.
         async fn readdress(
@@ -3926,6 +3940,12 @@ pub mod raft_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as RaftService>::probe(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.RaftService/CheckPeer" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as RaftService>::check_peer(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.RaftService/Readdress" => {

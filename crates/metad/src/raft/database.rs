@@ -11,6 +11,7 @@
 //! - The rows of a snapshot replace all previous rows in one transaction.
 
 use super::database_file::DatabaseFile;
+use super::disk_timer::DiskTimer;
 use super::encoding::{self, DecodeError};
 use super::types::{LogId, StoredMembership, Vote};
 use cluster::core::tables::LoadError;
@@ -44,6 +45,8 @@ const FORMAT: u32 = STATE_FORMAT as u32;
 
 /// How long to wait for the previous owner to close the file.
 const OPEN_WAIT: Duration = Duration::from_secs(10);
+/// A test write needs this much idle time before it, so that it rarely delays a real one.
+const TEST_PAUSE: Duration = Duration::from_millis(400);
 /// Maximum number of writes per transaction, which bounds the duration of a commit.
 const JOBS_PER_COMMIT: usize = 512;
 /// The size of redb's page cache in bytes. metad has the decoded state in memory and the kernel caches the file, so
@@ -102,6 +105,8 @@ pub enum Write {
     },
     /// Writes nothing, and completes after all earlier writes.
     Barrier,
+    /// Rewrites an unchanged value, in order to time the disk.
+    Test,
 }
 
 struct Job {
@@ -141,6 +146,7 @@ fn create(path: &Path) -> Result<Database, redb::DatabaseError> {
 pub struct Db {
     redb: Arc<Database>,
     writer: Arc<Writer>,
+    pub timer: DiskTimer,
 }
 
 impl Db {
@@ -157,11 +163,13 @@ impl Db {
         synced.map_err(|e| self::redb(redb::StorageError::Io(e)))?;
         let (jobs, queue) = mpsc::channel();
         let database = redb.clone();
+        let timer = DiskTimer::default();
+        let writer_timer = timer.clone();
         let thread = std::thread::Builder::new()
             .name("database".into())
-            .spawn(move || write_loop(&database, &queue))
+            .spawn(move || write_loop(&database, &queue, &writer_timer))
             .map_err(|e| self::redb(redb::StorageError::Io(e)))?;
-        Ok(Db { redb, writer: Arc::new(Writer { jobs: Some(jobs), thread: Some(thread) }) })
+        Ok(Db { redb, writer: Arc::new(Writer { jobs: Some(jobs), thread: Some(thread) }), timer })
     }
 
     fn send(&self, write: Write, done: Option<oneshot::Sender<Result<(), DatabaseError>>>) {
@@ -181,6 +189,19 @@ impl Db {
     /// Queues a write without waiting for it.
     pub fn write_detached(&self, write: Write) {
         self.send(write, None);
+    }
+
+    /// Starts a write for the timer, unless that has a current measurement.
+    pub fn test_disk(&self) {
+        if self.timer.has_been_idle_for(TEST_PAUSE) {
+            // Only a write with a response channel starts a transaction.
+            self.send(Write::Test, Some(oneshot::channel().0));
+        }
+    }
+
+    /// Makes all writes wait until the result is dropped.
+    pub fn lock(&self) -> Result<redb::WriteTransaction, DatabaseError> {
+        self.redb.begin_write().map_err(redb)
     }
 
     fn metadata_value(&self, key: &str) -> Result<Option<Vec<u8>>, DatabaseError> {
@@ -329,7 +350,7 @@ pub fn row_key(table: &str, key: &[u8]) -> Vec<u8> {
 }
 
 /// The body of the writer thread.
-fn write_loop(redb: &Database, queue: &mpsc::Receiver<Job>) {
+fn write_loop(redb: &Database, queue: &mpsc::Receiver<Job>, timer: &DiskTimer) {
     let mut stopped: Option<Arc<str>> = None;
     while let Ok(first) = queue.recv() {
         let mut jobs = vec![first];
@@ -342,7 +363,7 @@ fn write_loop(redb: &Database, queue: &mpsc::Receiver<Job>) {
         }
         let (writes, waiting): (Vec<Write>, Vec<_>) = jobs.into_iter().map(|j| (j.write, j.done)).unzip();
         if stopped.is_none()
-            && let Err(e) = commit(redb, writes)
+            && let Err(e) = timer.time(|| commit(redb, writes))
         {
             stopped = Some(e.to_string().into());
         }
@@ -379,6 +400,9 @@ fn apply_write(
 ) -> Result<(), DatabaseError> {
     match write {
         Write::Barrier => {}
+        Write::Test => {
+            metadata.insert(FORMAT_KEY, FORMAT.to_be_bytes().as_slice()).map_err(redb)?;
+        }
         Write::Vote(vote) => {
             metadata.insert(VOTE, encoding::put_vote(&vote).as_slice()).map_err(redb)?;
         }

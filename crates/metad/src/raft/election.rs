@@ -9,11 +9,13 @@
 //! - A leader probes the voters periodically. If they respond but cannot connect back, it stops sending log
 //!   entries and heartbeats, so that they elect another leader.
 //! - A leader that is being stopped *hands over*: its probes ask the voters to start an election at once.
+//! - A leader whose heartbeats wait for a disk postpones the voters' elections. `fitness` decides when it gives way.
 //! - A metad that has just started may have been restored from a backup (see `provenance`). It neither leads nor
 //!   supports a candidate with a log that lacks entries which a reachable voter has applied.
 //!
 //! A probe can at most start an election, so it cannot affect Raft's safety.
 
+use super::fitness::{SLOW_MS, is_quorum};
 use super::network::{Transport, decode, encode};
 use super::provenance::Provenance;
 use super::types::{LogId, MetadId, Metrics, Raft, Vote};
@@ -73,12 +75,20 @@ pub struct Elections {
     transport: Transport,
     /// The vote whose leader has stopped sending heartbeats to this metad.
     lost_leader: Arc<Mutex<Option<Vote>>>,
+    /// When the leader last said that it keeps leading although its heartbeats are late.
+    postponed_at: Arc<Mutex<Option<Instant>>>,
     provenance: Arc<Provenance>,
 }
 
 impl Elections {
     pub fn new(raft: Raft, transport: Transport, provenance: Provenance) -> Elections {
-        Elections { raft, transport, lost_leader: Arc::default(), provenance: Arc::new(provenance) }
+        Elections {
+            raft,
+            transport,
+            lost_leader: Arc::default(),
+            postponed_at: Arc::default(),
+            provenance: Arc::new(provenance),
+        }
     }
 
     /// Returns whether this metad must not lead, because its database is a copy of unknown age.
@@ -87,15 +97,32 @@ impl Elections {
     }
 
     /// Returns Raft's metrics. openraft names a leader until the next election, which never starts without a
-    /// quorum, so a metad that has lost its leader is presented as a candidate.
+    /// quorum, so a metad that has lost its leader is presented as a candidate. The metrics also stand still while
+    /// Raft waits for the disk, so the leader is then the one that the other voters name.
     pub fn metrics(&self) -> Metrics {
         let mut metrics = self.raft.metrics().borrow().clone();
-        let is_barred = metrics.state == ServerState::Leader && self.has_copied_database();
-        if is_barred || *locked(&self.lost_leader) == Some(metrics.vote) {
+        let is_leader = metrics.state == ServerState::Leader;
+        let is_barred = is_leader && (self.has_copied_database() || self.transport.fitness().is_resigning());
+        let newer = self.transport.assess(&metrics, |fitness, own| fitness.newer_leader(own));
+        if newer.is_some_and(|leader| leader != metrics.id) && (is_leader || self.has_slow_disk()) {
+            metrics.state = ServerState::Follower;
+            metrics.current_leader = newer;
+        } else if is_barred || *locked(&self.lost_leader) == Some(metrics.vote) {
             metrics.state = ServerState::Candidate;
             metrics.current_leader = None;
         }
         metrics
+    }
+
+    /// Restarts the election timer if metad `from` is this metad's leader.
+    pub fn postpone(&self, from: MetadId) {
+        if self.raft.metrics().borrow().current_leader == Some(from) {
+            *locked(&self.postponed_at) = Some(Instant::now());
+        }
+    }
+
+    fn has_slow_disk(&self) -> bool {
+        self.transport.disk.delay_ms() >= SLOW_MS
     }
 
     fn set_lost_leader(&self, vote: Option<Vote>) {
@@ -183,7 +210,10 @@ impl Elections {
             }
             let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
             let lease = if vote.is_committed() { self.lease() } else { Duration::ZERO };
-            let due = modified.map_or(retry_at, |at| at + lease + timeout);
+            // A voter with a sound disk should win the election.
+            let handicap = if self.has_slow_disk() { self.lease() } else { Duration::ZERO };
+            let heard_at = modified.max(*locked(&self.postponed_at));
+            let due = heard_at.map_or(retry_at, |at| at + lease + timeout + handicap);
             let now = Instant::now();
             let silent = is_voter && now >= due;
             self.set_lost_leader(silent.then_some(vote));
@@ -238,6 +268,19 @@ impl Elections {
             }
         }
         tracing::warn!("cannot hand over leadership; the other metads will elect a leader");
+    }
+
+    /// Asks `successor` to stand before any election timer expires. This leader, whose `metrics` these are, has just
+    /// stopped its heartbeats. It may be unable to vote, so the others' leases have to expire first.
+    pub async fn give_way(self, metrics: Metrics, successor: MetadId) {
+        if !caught_up(&metrics).any(|id| id == successor) {
+            // The timers find a voter whose log is complete.
+            return;
+        }
+        tokio::time::sleep(self.lease() + self.heartbeat_interval()).await;
+        let payload =
+            encode(&Probe { address: String::new(), last_log: None, resigning: Some(metrics.vote) });
+        self.transport.probe(successor, payload, self.lease()).await;
     }
 
     fn log_unreachable(&self) {
@@ -352,11 +395,6 @@ impl Elections {
         };
         since_quorum.is_some_and(|age| age <= self.lease()) || self.vote().await.is_none_or(leased)
     }
-}
-
-/// Returns whether `members` are a majority of each set of voters.
-fn is_quorum(configs: &[BTreeSet<MetadId>], members: &BTreeSet<MetadId>) -> bool {
-    configs.iter().all(|voters| voters.intersection(members).count() * 2 > voters.len())
 }
 
 /// Returns whether a log reaches every applied index. Raft elects no shorter log unless a voter has forgotten entries,

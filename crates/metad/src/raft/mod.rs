@@ -1,15 +1,19 @@
 //! The storage, network and state machine adapters that openraft needs to replicate commands.
 //!
 //! The log and the state share one redb database (`database`). Snapshots are separate files (`snapshot`), and
-//! messages travel over gRPC (`network`). `election` replaces openraft's election timer.
+//! messages travel over gRPC (`network`). `election` replaces openraft's election timer, and `fitness` decides
+//! when a leader gives way.
 
 pub(crate) mod addresses;
 pub(crate) mod database;
 mod database_file;
+pub(crate) mod disk_timer;
 pub(crate) mod election;
 mod encoding;
+pub(crate) mod fitness;
 mod log_store;
 pub(crate) mod network;
+pub(crate) mod peer_checks;
 pub(crate) mod provenance;
 pub(crate) mod responsiveness;
 pub(crate) mod snapshot;

@@ -4,10 +4,12 @@
 //! `rpc::raft` validates the envelope and then passes the payload to Raft.
 
 use super::addresses::Addresses;
+use super::disk_timer::DiskTimer;
+use super::fitness::{Fitness, Situation};
 use super::responsiveness::Responsiveness;
 use super::snapshot::SnapshotFile;
 use super::state_dirs::StateDirs;
-use super::types::{MetadId, Raft, SnapshotMeta, StorageError, StorageIOError, Types, Vote};
+use super::types::{MetadId, Metrics, Raft, SnapshotMeta, StorageError, StorageIOError, Types, Vote};
 use api::tls::Security;
 use api::v1::raft_service_client::RaftServiceClient;
 use api::v1::snapshot_part::Part;
@@ -30,7 +32,7 @@ use std::future::Future;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -69,13 +71,21 @@ pub struct Transport {
     pub addresses: Addresses,
     pub state_dirs: StateDirs,
     pub raft: RaftCell,
+    pub disk: DiskTimer,
+    fitness: Arc<Mutex<Fitness>>,
     /// While set, no log entries and heartbeats are sent. It starts set, because a restarted leader resumes its
     /// role before it knows whether the others can still connect to it.
     muted: Arc<AtomicBool>,
 }
 
 impl Transport {
-    pub fn new(id: MetadId, state_dirs: StateDirs, tls: api::pki::Tls) -> Transport {
+    pub fn new(
+        id: MetadId,
+        state_dirs: StateDirs,
+        tls: api::pki::Tls,
+        disk: DiskTimer,
+        election_timeout: Duration,
+    ) -> Transport {
         Transport {
             id,
             process: (RandomState::new().hash_one(id) >> 32) as u32,
@@ -85,6 +95,8 @@ impl Transport {
             addresses: Addresses::default(),
             state_dirs,
             raft: RaftCell::default(),
+            disk,
+            fitness: Arc::new(Mutex::new(Fitness::new(id, election_timeout))),
             muted: Arc::new(AtomicBool::new(true)),
         }
     }
@@ -103,6 +115,23 @@ impl Transport {
         self.muted.store(muted, Ordering::Relaxed);
     }
 
+    /// Locks the evidence about the voters. Do not borrow Raft's metrics while holding it.
+    pub fn fitness(&self) -> MutexGuard<'_, Fitness> {
+        locked(&self.fitness)
+    }
+
+    /// Calls `decide` with the evidence about the voters, and with this metad's own situation.
+    pub fn assess<T>(&self, metrics: &Metrics, decide: impl FnOnce(&mut Fitness, &Situation) -> T) -> T {
+        let own = Situation {
+            now: Instant::now(),
+            configs: metrics.membership_config.membership().get_joint_config(),
+            vote: (metrics.vote.leader_id.term, metrics.vote.leader_id.node_id),
+            is_leader: metrics.state.is_leader() && !self.muted.load(Ordering::Relaxed),
+            disk_delay_ms: self.disk.delay_ms(),
+        };
+        decide(&mut self.fitness(), &own)
+    }
+
     /// Returns false if `theirs`, a cluster id in its wire form, is known to differ from this metad's.
     pub fn may_be_same_cluster(&self, theirs: &[u8]) -> bool {
         let ours = cluster_bytes(&self.cluster);
@@ -115,7 +144,7 @@ impl Transport {
         stored.membership().get_node(&id).map(|node| self.addresses.resolve(id, &node.addr))
     }
 
-    fn envelope(&self, to: MetadId) -> RaftEnvelope {
+    pub(super) fn envelope(&self, to: MetadId) -> RaftEnvelope {
         let cluster = cluster_bytes(&self.cluster);
         let mut voter = false;
         let mut last_log_index = 0;
@@ -170,7 +199,11 @@ impl Transport {
 }
 
 /// Creates a client for metad `id`, or returns `None` if its address is invalid.
-fn connect(transport: &Transport, id: MetadId, address: &str) -> Option<RaftServiceClient<Channel>> {
+pub(super) fn connect(
+    transport: &Transport,
+    id: MetadId,
+    address: &str,
+) -> Option<RaftServiceClient<Channel>> {
     let channel = transport
         .channel(address, Some(id))
         .inspect_err(|error| tracing::error!(metad = id, address, %error, "invalid metad address"))
@@ -228,7 +261,7 @@ pub enum CallError {
     Refused(MetadId, Box<Status>),
     #[error("cannot decode the response of metad {0}: {1}")]
     Malformed(MetadId, postcard::Error),
-    #[error("the other metads may be unable to connect to this leader")]
+    #[error("this leader is giving way, or the other metads may be unable to connect to it")]
     Muted,
     #[error("request to metad {0} timed out")]
     TimedOut(MetadId),
@@ -290,7 +323,7 @@ impl RaftNetwork<Types> for Peer {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<MetadId>> {
-        if self.transport.muted.load(Ordering::Relaxed) {
+        if self.transport.muted.load(Ordering::Relaxed) || self.transport.fitness().is_resigning() {
             return Err(CallError::Muted.into());
         }
         let call = self.transport.request(self.to, encode(&rpc), option.hard_ttl());
@@ -299,6 +332,8 @@ impl RaftNetwork<Types> for Peer {
         if let Ok(response) = result.as_ref().map(tonic::Response::get_ref) {
             let space = FileSystemSpace { free: response.state_dir_free, total: response.state_dir_total };
             self.transport.state_dirs.record(self.to, space);
+            let condition = response.condition.clone().unwrap_or_default();
+            self.transport.fitness().on_acknowledgement(Instant::now(), self.to, condition);
         }
         let response = self.decode_response::<_, RaftError<MetadId>>(result)?;
         self.transport.responsiveness.record_response(self.to);

@@ -166,8 +166,13 @@ impl Leadership {
             return None;
         }
         let metrics = self.metrics.borrow();
+        // A new leader has had no acknowledgement yet. The age of a later one is of no use, because the metrics stand
+        // still while Raft waits for the disk.
         let has_quorum =
-            metrics.millis_since_quorum_ack.is_none_or(|ms| Duration::from_millis(ms) < self.quorum_timeout);
+            self.transport.assess(&metrics, |fitness, own| match metrics.millis_since_quorum_ack {
+                None => fitness.newer_leader(own).is_none(),
+                Some(_) => fitness.is_followed(own),
+            });
         (metrics.state == ServerState::Leader && metrics.current_leader == Some(self.id) && has_quorum)
             .then_some(metrics.current_term)
     }
@@ -227,6 +232,7 @@ impl Leadership {
                 tracing::info!(term = leading_term, "lost leadership");
                 self.acting.send_replace(false);
                 driver.set_leader(false);
+                driver.release_callers();
                 observer.examinations.disconnect();
                 leading_term = None;
             }

@@ -14,6 +14,7 @@ use crate::driver::Driver;
 use crate::features::access::issuer::Issuer;
 use crate::features::keys::file::KeyFile;
 use crate::monitoring::Observer;
+use crate::raft::fitness::SLOW_MS;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
@@ -183,6 +184,7 @@ impl Members {
         };
         let membership = metrics.membership_config.membership();
         let leader = metrics.current_leader.unwrap_or(0);
+        let disk_delay_ms = self.transport.disk.delay_ms();
         MetadInfo {
             id: self.id,
             address: self.address.clone(),
@@ -194,6 +196,7 @@ impl Members {
             last_log: metrics.last_log_index.unwrap_or(0),
             applied: metrics.last_applied.map_or(0, |l| l.index),
             snapshot: metrics.snapshot.map_or(0, |l| l.index),
+            disk_delay_ms: if disk_delay_ms >= SLOW_MS { disk_delay_ms } else { 0 },
             members: members_in(&metrics),
             version: crate::VERSION.into(),
             level_min: SUPPORTED.min.0.into(),
@@ -336,7 +339,10 @@ impl Members {
                 .copied()
                 .or(never_responded.then_some(Duration::ZERO))
                 .filter(|_| *id != self.id);
-            (*id, Peer { id: *id, address: node.addr.clone(), lag, unresponsive })
+            let fault = self
+                .transport
+                .assess(metrics, |fitness, own| fitness.fault(own, *id, unresponsive.is_some()));
+            (*id, Peer { id: *id, address: node.addr.clone(), lag, unresponsive, fault })
         };
         metrics.membership_config.membership().nodes().map(peer).collect()
     }

@@ -1,6 +1,7 @@
 //! Pure functions that assess the quorum of the Raft group: which metads are down or lagging, and whether a
 //! majority would remain without one more.
 
+use crate::raft::fitness::Fault;
 use crate::raft::types::MetadId;
 use api::v1;
 use errors::health_codes;
@@ -21,22 +22,51 @@ pub struct Peer {
     pub lag: u64,
     /// How long it has been unresponsive, or `None` if it responds.
     pub unresponsive: Option<Duration>,
+    pub fault: Option<Fault>,
 }
 
 impl Peer {
     fn is_healthy(&self) -> bool {
-        self.unresponsive.is_none() && self.lag <= LAG_MAX
+        // A voter with a slow disk still completes a quorum, for as long as it responds.
+        self.unresponsive.is_none() && self.lag <= LAG_MAX && !matches!(self.fault, Some(Fault::Links(_)))
+    }
+
+    fn describe(&self, fault: &Fault) -> v1::HealthCheck {
+        let Peer { id, address, .. } = self;
+        match fault {
+            Fault::Disk { delay_ms } => {
+                let text = format!("The system disk of metad {id} at {address} is slow or hangs");
+                let action =
+                    "check that disk, its load and the kernel log; metad catches up when the disk recovers";
+                let details = format!("a write to its state_dir has taken {delay_ms} ms");
+                v1::HealthCheck {
+                    details,
+                    ..v1::HealthCheck::warning(health_codes::METAD_DISK_SLOW, text, action)
+                }
+            }
+            Fault::Links(others) => {
+                let others =
+                    Vec::from_iter(others.iter().map(|other| format!("metad {other}"))).join(" and ");
+                let text = format!("metad {id} at {address} cannot exchange log entries with {others}");
+                let action = "check the MTU, the firewalls and the latency between them, in both directions";
+                v1::HealthCheck::warning(health_codes::METAD_NOT_REPLICATING, text, action)
+            }
+        }
     }
 
     /// Returns the failed health check for this metad, if any.
     fn check(&self, wall_ms: u64) -> Option<v1::HealthCheck> {
         let Peer { id, address, lag, .. } = self;
         let subject = v1::ProblemSubject::of_metad(*id);
+        if let Some(fault) = &self.fault {
+            return Some(self.describe(fault).about(subject));
+        }
         match self.unresponsive {
             Some(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let action = format!(
-                    "start it; if its address has changed, run blockctl cluster set-address {id}=HOST:PORT; if it \
+                    "start it, and check that its system disk is neither full nor read-only; \
+                     if its address has changed, run blockctl cluster set-address {id}=HOST:PORT; if it \
                      is permanently lost, run blockctl cluster remove-metad {id}, and a standby or the next host to \
                      join takes its place"
                 );
@@ -132,6 +162,7 @@ mod tests {
             id,
             address: format!("m{id}:1"),
             lag: 0,
+            fault: None,
             unresponsive: unresponsive.contains(&id).then_some(Duration::from_secs(4)),
         };
         (vec![(1..=n).collect()], (1..=n).map(|id| (id, peer(id))).collect())

@@ -2,6 +2,7 @@
 
 use super::internal;
 use crate::access::gate;
+use crate::raft::database::Db;
 use crate::raft::election::Elections;
 use crate::raft::network::{self, SnapshotCall, Transport};
 use crate::raft::snapshot::{SnapshotFile, Snapshots};
@@ -9,21 +10,27 @@ use crate::raft::types::Raft;
 use crate::rpc::RpcResult;
 use api::v1::raft_service_server::RaftService;
 use api::v1::snapshot_part::Part;
-use api::v1::{RaftEnvelope, RaftRequest, RaftResponse, SnapshotHead, SnapshotPart};
+use api::v1::{
+    CheckPeerRequest, MetadCondition, RaftEnvelope, RaftRequest, RaftResponse, SnapshotHead, SnapshotPart,
+};
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Initial members legitimately have an empty log during the first election and may receive the first entries
 /// late. An empty log indicates lost state only once the sender has more entries than this.
 const INITIAL_ENTRIES: u64 = 16;
+/// Log entries are refused once a write has taken this long. Raft would queue every retry in memory.
+const REFUSE_ENTRIES_AFTER: Duration = Duration::from_secs(5);
 
 pub struct RaftRpc {
     transport: Transport,
     elections: Elections,
     raft: Raft,
     snapshots: Snapshots,
+    db: Db,
     /// Caches that Raft is initialized, meaning that this metad has a log entry or has voted.
     initialized: AtomicBool,
     /// Whether the loss of the state has been logged.
@@ -31,12 +38,19 @@ pub struct RaftRpc {
 }
 
 impl RaftRpc {
-    pub fn new(transport: Transport, elections: Elections, raft: Raft, snapshots: Snapshots) -> RaftRpc {
+    pub fn new(
+        transport: Transport,
+        elections: Elections,
+        raft: Raft,
+        snapshots: Snapshots,
+        db: Db,
+    ) -> RaftRpc {
         RaftRpc {
             transport,
             elections,
             raft,
             snapshots,
+            db,
             initialized: AtomicBool::new(false),
             loss_logged: AtomicBool::new(false),
         }
@@ -71,7 +85,9 @@ impl RaftRpc {
         if self.initialized.load(Ordering::Relaxed) {
             return Ok(());
         }
-        if self.raft.is_initialized().await.map_err(internal)? {
+        // The metrics can be read even while Raft waits for the disk.
+        let has_log = self.raft.metrics().borrow().last_log_index.is_some();
+        if has_log || self.raft.is_initialized().await.map_err(internal)? {
             self.initialized.store(true, Ordering::Relaxed);
             return Ok(());
         }
@@ -83,6 +99,26 @@ impl RaftRpc {
             );
         }
         Err(Status::failed_precondition(format!("metad {id} has lost its state_dir")))
+    }
+
+    fn check_disk(&self) -> Result<(), Status> {
+        if self.db.timer.pending() >= REFUSE_ENTRIES_AFTER {
+            return Err(Status::failed_precondition("the disk of its state_dir does not complete a write"));
+        }
+        Ok(())
+    }
+
+    fn condition(&self) -> MetadCondition {
+        let vote = self.raft.metrics().borrow().vote;
+        let fitness = self.transport.fitness();
+        MetadCondition {
+            term: vote.leader_id.term,
+            voted_for: vote.leader_id.node_id,
+            is_elected: vote.is_committed(),
+            disk_delay_ms: self.db.timer.delay_ms(),
+            reached: fitness.checked(true),
+            missed: fitness.checked(false),
+        }
     }
 
     /// Receives a snapshot into a temporary file and installs it.
@@ -135,10 +171,12 @@ impl RaftService for RaftRpc {
     async fn append(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
+        self.check_disk()?;
         let payload = network::encode(&self.raft.append_entries(network::decode(&call.payload)?).await);
         let (state_dir_free, state_dir_total) =
             self.transport.state_dirs.own().map_or((0, 0), |space| (space.free, space.total));
-        Ok(Response::new(RaftResponse { payload, state_dir_free, state_dir_total }))
+        let condition = Some(self.condition());
+        Ok(Response::new(RaftResponse { payload, state_dir_free, state_dir_total, condition }))
     }
 
     async fn vote(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
@@ -156,6 +194,19 @@ impl RaftService for RaftRpc {
         Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }
 
+    async fn check_peer(&self, request: Request<CheckPeerRequest>) -> RpcResult<RaftResponse> {
+        let call = request.into_inner();
+        self.check(call.envelope.as_ref()).await?;
+        if call.keeps_leading {
+            self.elections.postpone(call.envelope.map_or(0, |envelope| envelope.from));
+        }
+        if call.test_disk {
+            self.db.test_disk();
+        }
+        let condition = Some(self.condition());
+        Ok(Response::new(RaftResponse { payload: call.padding, condition, ..RaftResponse::default() }))
+    }
+
     async fn readdress(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
@@ -169,6 +220,7 @@ impl RaftService for RaftRpc {
             return Err(Status::invalid_argument("expected a snapshot head"));
         };
         self.check(head.envelope.as_ref()).await?;
+        self.check_disk()?;
         let payload = self.receive(head, parts).await?;
         Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }

@@ -23,6 +23,7 @@ mod access;
 mod addresses;
 mod departures;
 mod handover;
+mod partial_faults;
 mod restored;
 mod roles;
 mod volumes;
@@ -34,6 +35,7 @@ struct TestMetad {
     address: String,
     state_dir: PathBuf,
     raft: Box<dyn Fn() -> Option<Raft> + Send + Sync>,
+    database_lock: Box<dyn Fn() -> Option<redb::WriteTransaction> + Send + Sync>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<anyhow::Result<()>>,
 }
@@ -52,9 +54,10 @@ async fn start_configured(dir: &Path, id: u64, ip: &str, config: &str) -> TestMe
     let host = Host::open(&config).await.unwrap();
     let address = host.address.clone();
     let raft = Box::new(host.raft());
+    let database_lock = Box::new(host.database_lock());
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(host.serve(async { drop(stopped.await) }));
-    TestMetad { id, address, state_dir: config.state_dir, raft, stop, task }
+    TestMetad { id, address, state_dir: config.state_dir, raft, database_lock, stop, task }
 }
 
 /// Creates a cluster of three voters, whose leader is the first.

@@ -79,7 +79,10 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     ("node", "EnrollmentService/Renew NodeService/Register NodeService/RemovedDrives NodeService/Call"),
     ("node", "NodeService/Report NodeService/Examinations NodeService/Examined NodeService/CheckApiToken"),
     ("node", "NodeService/ReportAccess NodeService/AdoptDrive"),
-    ("metad", "RecordAudit RaftService/Append RaftService/Vote RaftService/Probe RaftService/Readdress"),
+    (
+        "metad",
+        "RecordAudit RaftService/Append RaftService/Vote RaftService/Probe RaftService/Readdress RaftService/CheckPeer",
+    ),
     ("metad", "RaftService/Snapshot"),
     (
         ROOT,
