@@ -34,7 +34,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 /// A timeout for [`Control::new`] that leaves ample time for a leader election.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-const KEEPALIVE: Duration = Duration::from_secs(15);
+/// A connection on which nothing passes fails after twice this time, so that even a patient call moves on.
+const KEEPALIVE: Duration = Duration::from_secs(5);
 /// The timeout of one attempt at one metad.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

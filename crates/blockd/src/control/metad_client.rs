@@ -91,6 +91,12 @@ pub enum CallError {
     Refused { code: ErrorCode, message: String, cause: String, fix: String },
 }
 
+/// Returns whether another leader would refuse the request too.
+fn is_final(detail: &ErrorDetail) -> bool {
+    ![ErrorCode::NOT_LEADER, ErrorCode::LEADER_CHANGED].contains(&detail.error_code())
+        && detail.leader.is_none()
+}
+
 fn node_service(channel: Channel) -> NodeServiceClient<Channel> {
     NodeServiceClient::new(channel)
         .max_decoding_message_size(api::MESSAGE_MAX)
@@ -211,9 +217,7 @@ impl MetadClient {
     async fn handle_failure(&self, address: &str, status: &Status) -> Result<(), CallError> {
         let detail = api::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
-        if let Some(ErrorDetail { code, message, cause, fix, .. }) =
-            detail.filter(|d| d.error_code() != ErrorCode::NOT_LEADER && d.leader.is_none())
-        {
+        if let Some(ErrorDetail { code, message, cause, fix, .. }) = detail.filter(is_final) {
             return Err(CallError::Refused { code: ErrorCode::received(code), message, cause, fix });
         }
         if !matches!(
@@ -332,12 +336,10 @@ impl MetadClient {
     /// # Errors
     /// Fails if no leader responds within ten seconds.
     pub async fn adopt_drive(&self, request: &v1::AdoptDriveRequest) -> Result<Option<Status>, CallError> {
-        let is_final =
-            |detail: ErrorDetail| detail.error_code() != ErrorCode::NOT_LEADER && detail.leader.is_none();
         let call = |channel| async move {
             match node_service(channel).adopt_drive(request.clone()).await {
                 Ok(_) => Ok(tonic::Response::new(None)),
-                Err(status) if api::error::detail(&status).is_some_and(is_final) => {
+                Err(status) if api::error::detail(&status).as_ref().is_some_and(is_final) => {
                     Ok(tonic::Response::new(Some(status)))
                 }
                 Err(status) => Err(status),
@@ -487,6 +489,14 @@ mod tests {
         assert_eq!(current(&client), "m0:1");
         locked(&client.directory).last_success = Some(("m0:1".into(), sent_at));
         client.handle_timeout("m0:1", sent_at);
+        assert_eq!(current(&client), "m1:1");
+    }
+
+    #[tokio::test]
+    async fn a_request_that_a_leader_has_abandoned_goes_to_the_next_metad() {
+        let client = client_with(2);
+        let status = api::error::refusal(errors::Failure::new(ErrorCode::LEADER_CHANGED, "unknown outcome"));
+        client.handle_failure("m0:1", &status).await.unwrap();
         assert_eq!(current(&client), "m1:1");
     }
 
