@@ -86,6 +86,9 @@ impl Survey {
 
     /// Describes the state of the metads, for a request that has timed out without a verdict.
     pub(crate) fn describe(&self) -> String {
+        if let Some(slow) = self.0.values().flatten().find(|info| info.disk_delay_ms > 0) {
+            return format!("the system disk of metad {} at {} is slow or hangs", slow.id, slow.address);
+        }
         if self.has_majority() {
             return "a majority of the metads responds, but no leader does; they may be unable to reach each \
                     other"
@@ -120,6 +123,13 @@ mod tests {
             responds.then_some(MetadInfo { id, members, ..MetadInfo::default() }).ok_or("refused".into())
         };
         Survey((1..=3).map(|id| (member(id).address, response(id))).collect())
+    }
+
+    #[test]
+    fn a_hanging_disk_is_named() {
+        let mut survey = survey(&[1, 2], &[]);
+        survey.0.get_mut("m2:1").unwrap().as_mut().unwrap().disk_delay_ms = 9000;
+        assert!(survey.describe().starts_with("the system disk of metad 2 "));
     }
 
     #[test]

@@ -89,7 +89,10 @@ fn without_leader(evidence: &Evidence, error: &Failure, up: usize, down: &[&Meta
     if up > down.len() {
         let summary =
             format!("The metads have no leader that responds, although {up} of {all} are reachable");
-        let states = evidence.metads.iter().map(|(id, metad)| format!("metad {id} is {}", metad.info.role()));
+        let states = evidence.metads.iter().map(|(id, metad)| match metad.info.disk_delay_ms {
+            0 => format!("metad {id} is {}", metad.info.role()),
+            _ => format!("the system disk of metad {id} is slow or hangs"),
+        });
         return Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
             .cause(list(&Vec::from_iter(states)))
             .remedy("check the network and firewalls between the metads, and their state directories")
