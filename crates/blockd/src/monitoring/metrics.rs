@@ -85,6 +85,9 @@ fn add_shards(page: &mut Page, shards: &[ShardStatus]) {
     each.add("blockd_shard_cpu_seconds", "CPU time of the shard's thread", |s| {
         FloatCounter(s.cpu.as_secs_f64())
     });
+    each.add("blockd_shard_cpu_wait_seconds", "Time for which the thread has waited for a CPU", |s| {
+        FloatCounter(s.cpu_waits.total.0 as f64 / 1e9)
+    });
     each.counter("blockd_shard_guest_requests", "Guest requests received", |s| s.requests);
     each.counter("blockd_shard_iterations", "Iterations of the event loop", |s| s.iterations);
     each.gauge("blockd_shard_drives", "Drives and slices", |s| s.drives.len() as u64);

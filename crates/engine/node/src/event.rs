@@ -4,7 +4,7 @@ use crate::mail::Mail;
 use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
-use proto::{Epoch, Generation, ShardId, VolumeId};
+use proto::{Epoch, Generation, ShardId, Span, VolumeId};
 use serde::{Deserialize, Serialize};
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
@@ -136,6 +136,9 @@ pub enum Event {
         /// The share of one core that the shard has used, from 0 to 100.
         percent: u8,
     },
+    /// Reports how long the shard's thread now waits for a CPU, on average, whenever it has work. Such waits prolong the
+    /// latencies that the shard measures, and are not held against its drives.
+    CpuWait(Span),
     /// Tries to move a guest's session regardless of the load. [`Notice::SessionMoved`] follows if it succeeds.
     MoveSession {
         /// A branch that this shard owns.

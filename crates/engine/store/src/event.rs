@@ -146,6 +146,8 @@ pub enum Event {
     Device(DeviceSettings),
     /// The drive had no volatile cache when it was mounted, and has one now. This holds until the next mount.
     CacheEnabled,
+    /// Sets the part of an operation's latency that the host's shortage of CPU time can explain. It is zero at first.
+    CpuDelay(Span),
     /// Asks about lost blocks. [`Store::damage_reports`](crate::Store::damage_reports) has the answer.
     Damage(DamageQuery),
     /// Configures the scrub, which is disabled until this event arrives.

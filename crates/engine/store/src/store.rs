@@ -155,6 +155,7 @@ impl Store {
                 self.cx.flusher.request();
                 self.checkpointer.request();
             }
+            Event::CpuDelay(delay) => self.service_times.set_cpu_delay(delay),
             Event::MapLimit { bytes } => {
                 self.map_memory = bytes;
                 if self.cx.phase.is_mounted() {

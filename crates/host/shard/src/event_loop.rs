@@ -8,6 +8,7 @@
 //! The state machine's effects are always drained before it receives the next event. Events that arise while
 //! draining are queued and delivered afterwards.
 
+use crate::cpu_waits::CpuWaitMeter;
 use crate::drives::Drives;
 use crate::export::front_end::Context;
 use crate::export::nbd::{Limits, Nbd};
@@ -92,6 +93,7 @@ pub struct Shard<C> {
     iterations: u64,
     polling: Polling,
     load: LoadMeter,
+    cpu_waits: CpuWaitMeter,
     /// When the buffer pool next measures its unused memory.
     trim_measure_at: Time,
     /// When the buffer pool next releases memory.
@@ -132,6 +134,7 @@ impl<C: StateMachine> Shard<C> {
             iterations: 0,
             polling: Polling::default(),
             load: LoadMeter::default(),
+            cpu_waits: CpuWaitMeter::default(),
             trim_measure_at: Time::ZERO,
             trim_at: Time::ZERO,
             pending: VecDeque::new(),
@@ -257,6 +260,9 @@ impl<C: StateMachine> Shard<C> {
             && let Some(percent) = self.load.sample(now, busy)
         {
             self.deliver(now, Event::Load { percent });
+        }
+        if let Some(wait) = self.cpu_waits.sample(now) {
+            self.deliver(now, Event::CpuWait(wait));
         }
         if self.trim_at <= now {
             let measure = self.trim_measure_at <= now;
@@ -608,6 +614,7 @@ impl<C: StateMachine> Shard<C> {
         let exports = self.exports.hub.status();
         let shard = ShardStatus {
             cpu: sys::thread_cpu_time(),
+            cpu_waits: self.cpu_waits.read(),
             requests: self.exports.hub.requests,
             iterations: self.iterations,
             drives: drives.iter().map(|status| status.drive).filter(|drive| *drive != 0).collect(),

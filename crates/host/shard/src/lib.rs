@@ -10,6 +10,7 @@
 
 pub mod clients;
 pub mod counters;
+pub mod cpu_waits;
 pub mod device;
 mod discard;
 pub mod drives;

@@ -1,6 +1,7 @@
 //! Combines the status snapshots of the shards into that of the node.
 
 use crate::counters::{IoCounters, Kind, Totals};
+use crate::cpu_waits::CpuWaits;
 use crate::export::statistics::Series;
 use node::{DriveState, PendingAttachment};
 use proto::{BranchId, DriveId, NodeId, Time};
@@ -12,6 +13,8 @@ use std::time::Duration;
 pub struct ShardStatus {
     /// The CPU time that its thread has used.
     pub cpu: Duration,
+    /// Its thread's waits for a CPU.
+    pub cpu_waits: CpuWaits,
     /// Guest requests received since startup.
     pub requests: u64,
     /// Event loop iterations since startup.

@@ -104,7 +104,7 @@ pub fn code(e: &Event) -> u64 {
         Event::CacheEnabled { handle } => 44 << 32 | u64::from(*handle),
         Event::StopDrive { handle, .. } => 21 << 32 | u64::from(*handle),
         Event::GrowDrive { handle, .. } => 23 << 32 | u64::from(*handle),
-        Event::Mail(_) | Event::Load { .. } | Event::MoveSession { .. } => 45 << 32,
+        Event::Mail(_) | Event::Load { .. } | Event::CpuWait(_) | Event::MoveSession { .. } => 45 << 32,
         Event::CacheSettings(_) => 14 << 32,
         Event::SharedCacheValues { token, .. } => 15 << 32 ^ *token,
     }

@@ -143,6 +143,7 @@ impl Node {
             Event::HeartbeatWanted { after } => self.metad.on_heartbeat_wanted(now, after),
             Event::Mail(mail) => self.on_mail(now, mail),
             Event::Load { percent } => self.on_load(now, percent),
+            Event::CpuWait(wait) => self.drives.set_cpu_wait(wait, &mut self.outbox),
             Event::MoveSession { branch, to } => self.move_session(now, branch, to),
             Event::Watch(update) => self.on_watch_update(now, update),
             Event::OpenExport { export, volume } => {

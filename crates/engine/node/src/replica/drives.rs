@@ -295,6 +295,16 @@ impl Drives {
         self.active.clear();
     }
 
+    /// Tells the stores how much of their latencies is due to the shard's mean `wait` for a CPU.
+    pub fn set_cpu_wait(&self, wait: Span, outbox: &mut Outbox) {
+        // The shard and a kernel worker may each wait before an operation, and again after it.
+        const WAITS_PER_OPERATION: u64 = 4;
+        let delay = Span(wait.0.saturating_mul(WAITS_PER_OPERATION));
+        for drive in self.all_mounted() {
+            drive.send(outbox, store::Event::CpuDelay(delay));
+        }
+    }
+
     /// Wakes the stores whose deadline has passed.
     pub fn wake_due(&self, now: Time, outbox: &mut Outbox) {
         for drive in self.all.iter().filter(|drive| drive.store().next_wake() <= now) {

@@ -24,12 +24,22 @@ pub(super) struct FlushTimer {
     timed: Option<(IoId, Time)>,
     next_sample: Time,
     samples: VecDeque<Span>,
+    /// The part of a latency that the shortage of CPU time can explain.
+    cpu_delay: Span,
 }
 
 impl FlushTimer {
     pub fn new(now: Time, write_through: bool) -> FlushTimer {
         let samples = VecDeque::with_capacity(SAMPLES_MAX);
-        FlushTimer { write_through, now, unflushed_blocks: 0, timed: None, next_sample: now, samples }
+        FlushTimer {
+            write_through,
+            now,
+            unflushed_blocks: 0,
+            timed: None,
+            next_sample: now,
+            samples,
+            cpu_delay: Span(0),
+        }
     }
 
     pub fn set_write_through(&mut self, write_through: bool) {
@@ -39,13 +49,21 @@ impl FlushTimer {
     /// Observes an event on its way to the store.
     pub fn on_event(&mut self, now: Time, event: &store::Event) {
         self.now = now;
+        if let store::Event::CpuDelay(delay) = event {
+            self.cpu_delay = *delay;
+        }
         if let store::Event::Io { io, .. } = event
             && let Some((_, submitted_at)) = self.timed.take_if(|(timed, _)| *timed == *io)
         {
             if self.samples.len() == SAMPLES_MAX {
                 self.samples.pop_front();
             }
-            self.samples.push_back(now.since(submitted_at));
+            // The drive's own time is somewhere in this range, so only the rest may move the median. Subtracting the
+            // whole delay would instead make the drives of the other hosts look slow.
+            let shortest = now.since(submitted_at + self.cpu_delay);
+            let longest = now.since(submitted_at);
+            let expected = self.median().or_else(|| self.samples.iter().copied().min()).unwrap_or(longest);
+            self.samples.push_back(expected.clamp(shortest, longest));
             self.next_sample = now + INTERVAL;
         }
     }
@@ -112,6 +130,17 @@ mod tests {
         assert_eq!(timer.median(), Some(Span::millis(1)));
         commit(&mut timer, 50, 1, 9);
         assert_eq!(timer.median(), Some(Span::millis(9)));
+    }
+
+    #[test]
+    fn the_median_moves_only_by_more_than_the_waits_for_a_cpu_explain() {
+        let mut timer = FlushTimer::new(Time::ZERO, false);
+        commit(&mut timer, 200, 1, 1);
+        timer.on_event(timer.now, &store::Event::CpuDelay(Span::millis(20)));
+        commit(&mut timer, 200, 1, 15);
+        assert_eq!(timer.median(), Some(Span::millis(1)));
+        commit(&mut timer, 200, 1, 50);
+        assert_eq!(timer.median(), Some(Span::millis(30)));
     }
 
     #[test]

@@ -238,6 +238,18 @@ fn drive_with_bulk_work_is_slow_only_if_none_of_its_writes_is_quick() {
 }
 
 #[test]
+fn drive_is_not_dropped_for_the_time_that_its_host_waits_for_a_cpu() {
+    for (wait_ms, expected) in [(30, vec![]), (2, vec![(drive_of(3), ChangeCause::TooSlow)])] {
+        let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
+        let mut guests = [Guest::writer(0, 4096, 1)];
+        cluster.inject(3, node::Event::CpuWait(Span::millis(wait_ms)));
+        cluster.host(3).extra_drive_latency = Span::millis(80);
+        run(&mut cluster, &mut guests, Span::secs(7));
+        assert_eq!(drops(&cluster), expected, "waits of {wait_ms} ms");
+    }
+}
+
+#[test]
 fn hung_drive_and_silent_peer_are_dropped_on_a_busy_network() {
     for silent in [false, true] {
         let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]; 4]);
