@@ -12126,6 +12126,13 @@ pub struct NodeReport {
     /// The number of shards that it would run after a restart.
     #[prost(uint32, tag = "211")]
     pub shards_after_restart: u32,
+    /// The mean time for which its slowest shard waits for a CPU when it has work, in seconds. This is a lasting value, as
+    /// in `LastingLatencies`.
+    #[prost(double, tag = "550")]
+    pub cpu_wait_seconds: f64,
+    /// Whether an examination would list a problem that does not concern a drive.
+    #[prost(bool, tag = "551")]
+    pub has_problems: bool,
 }
 impl ::prost::Name for NodeReport {
     const NAME: &'static str = "NodeReport";
@@ -12247,6 +12254,9 @@ pub struct DriveActivity {
     /// The operations of about the last minute.
     #[prost(message, optional, tag = "3")]
     pub recent: ::core::option::Option<IoTotals>,
+    /// The latencies by which the drive is judged.
+    #[prost(message, optional, tag = "550")]
+    pub lasting: ::core::option::Option<LastingLatencies>,
     /// The device's own health data. Unset if there is none.
     #[prost(message, optional, tag = "4")]
     pub health: ::core::option::Option<DeviceHealth>,
@@ -12259,6 +12269,34 @@ impl ::prost::Name for DriveActivity {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.DriveActivity".into()
+    }
+}
+/// The mean latencies that a drive has reached in three of the last five reports with such operations, and in one of the
+/// last two. They exclude the time that waits for a CPU can explain, and are 0 if there are too few such reports.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct LastingLatencies {
+    /// The latency of reads, in seconds.
+    #[prost(double, tag = "1")]
+    pub read_seconds: f64,
+    /// The latency of writes, in seconds.
+    #[prost(double, tag = "2")]
+    pub write_seconds: f64,
+    /// The latency of flushes, in seconds.
+    #[prost(double, tag = "3")]
+    pub flush_seconds: f64,
+    /// Whether the latest write is more than 30 seconds old. `write_seconds` stays known for 15 minutes, because a drive
+    /// gets no writes after its replicas were dropped.
+    #[prost(bool, tag = "4")]
+    pub writes_have_stopped: bool,
+}
+impl ::prost::Name for LastingLatencies {
+    const NAME: &'static str = "LastingLatencies";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LastingLatencies".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LastingLatencies".into()
     }
 }
 /// A device's self-assessment (SMART). A field is unset if the device does not provide it.
@@ -12317,6 +12355,16 @@ pub struct LinkActivity {
     /// Bytes per second received since the previous report.
     #[prost(double, tag = "5")]
     pub received_bytes_per_second: f64,
+    /// The share of the packets to the peer that TCP had to retransmit, from 0 to 1. It covers the last ten seconds, or up
+    /// to a minute if there is little traffic.
+    #[prost(double, tag = "550")]
+    pub loss_ratio: f64,
+    /// The number of reports in that period in which packets were lost.
+    #[prost(uint32, tag = "551")]
+    pub lossy_reports: u32,
+    /// TCP's smoothed round trip in seconds, or 0 without a connection. It includes the delays of a busy peer.
+    #[prost(double, tag = "552")]
+    pub smoothed_round_trip_seconds: f64,
 }
 impl ::prost::Name for LinkActivity {
     const NAME: &'static str = "LinkActivity";
@@ -12413,7 +12461,7 @@ impl ::prost::Name for GrowthOrder {
 /// Request of the `Examine` call. The nodes always report their problems.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExamineRequest {
-    /// If true, each node tests its network path to every other node. This takes up to four seconds.
+    /// If true, each node tests its network path to every other node. This takes up to five seconds.
     #[prost(bool, tag = "1")]
     pub links: bool,
     /// If true, each node times a few reads from each of its drives.
@@ -12530,13 +12578,19 @@ pub struct LinkProbe {
     /// The MTU of the route to the peer in bytes, or 0 if unknown.
     #[prost(uint32, tag = "5")]
     pub mtu: u32,
-    /// The shortest round trip of a small message, in seconds. Unset if the exchange failed.
+    /// The shortest round trip that TCP has measured during the test, in seconds. Unset if the exchange failed.
     #[prost(double, optional, tag = "6")]
     pub round_trip_seconds: ::core::option::Option<f64>,
     /// Whether datagrams from the peer arrived during the test. A failed connection does not reveal which
     /// direction is broken, but this does.
     #[prost(bool, tag = "7")]
     pub received_datagrams: bool,
+    /// Whether the peer's host has accepted the connection for small packets. If so, `small_error` proves no network fault.
+    #[prost(bool, tag = "550")]
+    pub accepted: bool,
+    /// Whether TCP has retransmitted full-size packets in vain, although small ones pass.
+    #[prost(bool, tag = "551")]
+    pub large_packets_lost: bool,
 }
 impl ::prost::Name for LinkProbe {
     const NAME: &'static str = "LinkProbe";
@@ -13024,7 +13078,8 @@ pub struct NodeSample {
     /// The node.
     #[prost(message, optional, tag = "1")]
     pub node: ::core::option::Option<Node>,
-    /// Whether the node has reported in the last few seconds. If not, only `metrics_address` may be set below.
+    /// Whether the node has reported in the last few seconds. If not, only `metrics_address` and `cpu_wait_seconds` may be
+    /// set below.
     #[prost(bool, tag = "2")]
     pub reporting: bool,
     /// The requests of the guests on this node.
@@ -13057,6 +13112,12 @@ pub struct NodeSample {
     /// As in `NodeReport`.
     #[prost(uint32, tag = "211")]
     pub shards_after_restart: u32,
+    /// As in `NodeReport`.
+    #[prost(double, tag = "550")]
+    pub cpu_wait_seconds: f64,
+    /// As in `NodeReport`.
+    #[prost(bool, tag = "551")]
+    pub has_problems: bool,
 }
 impl ::prost::Name for NodeSample {
     const NAME: &'static str = "NodeSample";
@@ -13080,6 +13141,9 @@ pub struct DriveSample {
     /// The operations of about the last minute.
     #[prost(message, optional, tag = "3")]
     pub recent: ::core::option::Option<IoRates>,
+    /// The latencies by which the drive is judged.
+    #[prost(message, optional, tag = "550")]
+    pub lasting: ::core::option::Option<LastingLatencies>,
     /// The device's own health data.
     #[prost(message, optional, tag = "4")]
     pub health: ::core::option::Option<DeviceHealth>,

@@ -1,6 +1,6 @@
-//! Executes the examinations that the metad leader orders for `blockctl doctor`.
+//! Executes the examinations that the metad leader orders for its status and for `blockctl doctor`.
 //!
-//! All tests of an examination run concurrently and have their own timeouts, so that it ends within four seconds even
+//! All tests of an examination run concurrently and have their own timeouts, so that it ends within five seconds even
 //! if a drive, a peer or the shard hangs.
 //!
 //! The orders of `blockctl drive grow` arrive on the same stream, and are passed on to [`growth`].

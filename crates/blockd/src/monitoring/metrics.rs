@@ -237,6 +237,8 @@ fn add_links(page: &mut Page, node: NodeId, status: &Status, snapshot: &ClusterS
     });
     each.counter("blockd_link_sent_bytes", "Bytes sent to the peer", |(_, traffic)| traffic.sent);
     each.counter("blockd_link_received_bytes", "Bytes received from the peer", |(_, t)| t.received);
+    each.counter("blockd_link_sent_packets", "Packets with data sent to the peer", |(_, t)| t.packets);
+    each.counter("blockd_link_retransmitted_packets", "Packets sent again", |(_, t)| t.retransmitted);
 }
 
 fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
@@ -391,7 +393,9 @@ mod tests {
         series.io.record(Kind::Write, Span::micros(70), None);
         status.volumes.push(series);
         let round_trip = Some(Duration::from_micros(250));
-        status.peers.insert(NodeId(2), PeerTraffic { sent: 8, received: 9, round_trip });
+        status
+            .peers
+            .insert(NodeId(2), PeerTraffic { sent: 8, received: 9, round_trip, ..PeerTraffic::default() });
         let snapshot = snapshot();
         render(
             NodeId(1),

@@ -10,6 +10,7 @@ mod examination;
 mod https;
 pub mod metrics;
 mod report;
+mod trends;
 mod window;
 
 use crate::control::member::Member;

@@ -3,14 +3,16 @@
 //! A report describes only its own interval, so a lost one is not repeated. The exception is the space per branch,
 //! which the leader keeps until it changes.
 
+use super::trends::Trends;
 use super::window::Windows;
 use crate::control::member::{ClusterSnapshot, Member};
 use crate::control::nbd_port::NbdPort;
-use crate::control::{cache, pools};
+use crate::control::{cache, health, pools};
 use api::telemetry::REPORT_INTERVAL;
-use api::v1::{LinkActivity, NodeReport, ShardActivity, SpaceReport};
+use api::v1::{LinkActivity, NodeProblemKind, NodeReport, ShardActivity, SpaceReport};
 use platform::locked;
 use proto::{DriveId, NodeId, Span, Time};
+use shard::cpu_waits::CpuWaits;
 use shard::net::PeerTraffic;
 use shard::status::{ShardStatus, Status};
 use shard::to_shard::ToShard;
@@ -42,13 +44,14 @@ pub async fn run(
     let mut ticks = tokio::time::interval_at(first_tick, REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut previous = None;
+    let mut trends = Trends::default();
     let mut space = Space::default();
     let mut cache_settings = None;
     loop {
         ticks.tick().await;
         let Some(status) = member.shard_status().await else { continue };
         let snapshot = member.snapshot();
-        let mut report = measure(&member, &windows, &status, &snapshot, &mut previous);
+        let mut report = measure(&member, &windows, &status, &snapshot, &mut previous, &mut trends);
         report.metrics_address.clone_from(&metrics_address);
         report.space = space.unsent(&member, &snapshot, status.now).await;
         report.nbd_address = nbd_port.address();
@@ -70,6 +73,7 @@ struct Previous {
     at: Time,
     cpu: Duration,
     shard_cpu: Vec<Duration>,
+    cpu_waits: Vec<CpuWaits>,
     peers: BTreeMap<NodeId, PeerTraffic>,
 }
 
@@ -79,10 +83,12 @@ fn measure(
     status: &Status,
     snapshot: &ClusterSnapshot,
     previous: &mut Option<Previous>,
+    trends: &mut Trends,
 ) -> NodeReport {
     let cpu = platform::process::cpu_time();
     let shard_cpu = status.shards.iter().map(|shard| shard.cpu).collect();
-    let current = Previous { at: status.now, cpu, shard_cpu, peers: status.peers.clone() };
+    let cpu_waits = status.shards.iter().map(|shard| shard.cpu_waits).collect();
+    let current = Previous { at: status.now, cpu, shard_cpu, cpu_waits, peers: status.peers.clone() };
     // The first report has no period, and therefore no rates.
     let previous = previous.replace(current.clone()).unwrap_or(current);
     let period = status.now.since(previous.at);
@@ -96,6 +102,8 @@ fn measure(
             round_trip_seconds: now.round_trip.map(|time| time.as_secs_f64()),
             sent_bytes_per_second: per_second(now.sent.saturating_sub(before.sent) as f64),
             received_bytes_per_second: per_second(now.received.saturating_sub(before.received) as f64),
+            smoothed_round_trip_seconds: now.smoothed_round_trip.unwrap_or_default().as_secs_f64(),
+            ..LinkActivity::default()
         }
     };
     let shard = |(shard, cpu_before): (&ShardStatus, &Duration)| ShardActivity {
@@ -107,7 +115,7 @@ fn measure(
     let mut windows = locked(windows);
     let mut drives = windows.advance_drives(status, period);
     drives.iter_mut().for_each(|drive| drive.health = snapshot.health.get(&DriveId(drive.drive)).cloned());
-    NodeReport {
+    let mut report = NodeReport {
         volumes: windows.advance_volumes(status, period),
         drives,
         links: snapshot.nodes.iter().map(|n| n.node).filter(|node| *node != member.node).map(link).collect(),
@@ -117,8 +125,14 @@ fn measure(
         cache: Some(status.cache),
         shards: status.shards.iter().zip(&previous.shard_cpu).map(shard).collect(),
         shards_after_restart: snapshot.shards_after_restart.into(),
+        has_problems: health::problems(member, status).iter().any(|one| one.kind() != NodeProblemKind::Drive),
         ..NodeReport::default()
-    }
+    };
+    let shards = status.shards.iter().zip(&previous.cpu_waits);
+    let cpu_wait =
+        shards.map(|(shard, before)| shard.cpu_waits.mean_since(*before)).max().unwrap_or_default();
+    trends.advance(status.now, cpu_wait, &status.peers, &mut report);
+    report
 }
 
 /// The latest count of the space per branch.

@@ -76,7 +76,12 @@ impl Windows {
             let io = window.advance(status.now, period, &drive.completed);
             let recent = window.recent(status.now, &drive.completed);
             self.drives.insert(drive.drive, window);
-            DriveActivity { drive: drive.drive, io: Some(io), recent: Some(recent), health: None }
+            DriveActivity {
+                drive: drive.drive,
+                io: Some(io),
+                recent: Some(recent),
+                ..DriveActivity::default()
+            }
         };
         let slices = status.drives.iter().filter(|drive| drive.drive != 0).map(advance).collect();
         shard::device::slices::fold(

@@ -157,6 +157,7 @@ fn probe_limits_its_packets_and_reports_a_peer_that_declines_it() {
     });
     let result = probe(&node_credential(6), 5, address);
     assert!(result.small_error.contains("declined") && result.large_error.contains("declined"), "{result:?}");
+    assert!(result.accepted && !result.large_packets_lost, "the network is not at fault: {result:?}");
     let [small, large] = peer.join().unwrap();
     assert!(small <= 536 && large > 1000, "the peer sends segments of {small} and {large} bytes");
 }

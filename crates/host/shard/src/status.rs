@@ -45,10 +45,7 @@ impl Status {
         self.unencrypted_links += other.unencrypted_links;
         self.failed_handshakes += other.failed_handshakes;
         for (node, theirs) in other.peers {
-            let ours = self.peers.entry(node).or_default();
-            ours.sent += theirs.sent;
-            ours.received += theirs.received;
-            ours.round_trip = ours.round_trip.into_iter().chain(theirs.round_trip).min();
+            self.peers.entry(node).or_default().merge(&theirs);
         }
         self.link_bytes_in += other.link_bytes_in;
         self.link_bytes_out += other.link_bytes_out;
@@ -211,6 +208,28 @@ pub struct PeerTraffic {
     pub received: u64,
     /// The shortest round trip that TCP has recently measured, or `None` without a link.
     pub round_trip: Option<Duration>,
+    /// The lowest smoothed round trip of any link.
+    pub smoothed_round_trip: Option<Duration>,
+    /// Packets with data that TCP has sent.
+    pub packets: u64,
+    /// Packets that TCP has retransmitted.
+    pub retransmitted: u64,
+    /// Retransmissions that were unnecessary, because the packet had arrived.
+    pub duplicates: u64,
+}
+
+impl PeerTraffic {
+    /// Adds the traffic of further links with the same node.
+    pub(crate) fn merge(&mut self, other: &PeerTraffic) {
+        self.sent += other.sent;
+        self.received += other.received;
+        self.round_trip = self.round_trip.into_iter().chain(other.round_trip).min();
+        self.smoothed_round_trip =
+            self.smoothed_round_trip.into_iter().chain(other.smoothed_round_trip).min();
+        self.packets += other.packets;
+        self.retransmitted += other.retransmitted;
+        self.duplicates += other.duplicates;
+    }
 }
 
 #[cfg(test)]

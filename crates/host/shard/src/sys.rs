@@ -114,26 +114,45 @@ unsafe fn socket_option<T>(
 }
 
 /// The kernel's measurements of a TCP connection.
+#[derive(Clone, Copy, Default, Debug)]
 pub struct TcpInfo {
     /// The payload of a full outgoing packet, in bytes.
     pub segment_size: u32,
-    /// The shortest round trip of the last five minutes (`net.ipv4.tcp_min_rtt_wlen`), if there was one. The smoothed
-    /// value is of no use, because it includes the up to 40 ms for which the peer delays its acknowledgements.
+    /// The shortest round trip of the last five minutes (`net.ipv4.tcp_min_rtt_wlen`), if there was one.
     pub round_trip: Option<Duration>,
+    /// The smoothed round trip. It includes the up to 40 ms for which the peer delays its acknowledgements.
+    pub smoothed_round_trip: Duration,
+    /// The number of packets that wait for an acknowledgement.
+    pub unacknowledged: u32,
+    /// The number of packets with data that were sent. This counter and the following ones wrap around.
+    pub sent: u32,
+    /// The number of retransmissions.
+    pub retransmitted: u32,
+    /// The number of retransmissions that the peer has reported as duplicates (RFC 2883).
+    pub duplicates: u32,
 }
 
 /// Returns the state of a connected TCP socket.
 pub fn tcp_info(socket: &impl AsFd) -> io::Result<TcpInfo> {
-    /// The offsets of `tcpi_snd_mss` and `tcpi_min_rtt` in `struct tcp_info` of `linux/tcp.h`, in words. glibc's
-    /// definition ends before the latter.
-    const SEGMENT_SIZE: usize = 4;
-    const MIN_ROUND_TRIP: usize = 37;
+    // The offsets of the fields of `struct tcp_info` in `linux/tcp.h`, in words. glibc's definition lacks the later ones.
+    const SND_MSS: usize = 4;
+    const UNACKED: usize = 6;
+    const RTT: usize = 17;
+    const TOTAL_RETRANS: usize = 25;
+    const MIN_RTT: usize = 37;
+    const DATA_SEGS_OUT: usize = 39;
+    const DSACK_DUPS: usize = 54;
     // SAFETY: the value consists of integers.
-    let info =
-        unsafe { socket_option(socket, libc::IPPROTO_TCP, libc::TCP_INFO, [u32::MAX; MIN_ROUND_TRIP + 1]) }?;
-    let micros = Some(info[MIN_ROUND_TRIP]).filter(|micros| *micros != u32::MAX);
-    let round_trip = micros.map(|micros| Duration::from_micros(micros.into()));
-    Ok(TcpInfo { segment_size: info[SEGMENT_SIZE], round_trip })
+    let info = unsafe { socket_option(socket, libc::IPPROTO_TCP, libc::TCP_INFO, [0_u32; DSACK_DUPS + 1]) }?;
+    Ok(TcpInfo {
+        segment_size: info[SND_MSS],
+        round_trip: (info[MIN_RTT] != u32::MAX).then(|| Duration::from_micros(info[MIN_RTT].into())),
+        smoothed_round_trip: Duration::from_micros(info[RTT].into()),
+        unacknowledged: info[UNACKED],
+        sent: info[DATA_SEGS_OUT],
+        retransmitted: info[TOTAL_RETRANS],
+        duplicates: info[DSACK_DUPS],
+    })
 }
 
 /// Limits the payload of the packets in both directions of a TCP connection. Call it before connecting.

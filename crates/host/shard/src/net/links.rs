@@ -30,9 +30,22 @@ struct Link {
     peer: NodeId,
     /// Whether the link is in the list of links to flush.
     dirty: bool,
-    /// Bytes queued for sending, and bytes received.
-    sent: u64,
-    received: u64,
+    traffic: PeerTraffic,
+    /// The kernel's counters when `traffic` was last updated.
+    counted: sys::TcpInfo,
+}
+
+impl Link {
+    /// Updates `traffic` from the kernel's statistics.
+    fn measure(&mut self, ring: &Ring<Tag>) {
+        let Ok(info) = sys::tcp_info(&ring.descriptor(self.stream.fd())) else { return };
+        let before = std::mem::replace(&mut self.counted, info);
+        self.traffic.round_trip = info.round_trip;
+        self.traffic.smoothed_round_trip = Some(info.smoothed_round_trip);
+        self.traffic.packets += u64::from(info.sent.wrapping_sub(before.sent));
+        self.traffic.retransmitted += u64::from(info.retransmitted.wrapping_sub(before.retransmitted));
+        self.traffic.duplicates += u64::from(info.duplicates.wrapping_sub(before.duplicates));
+    }
 }
 
 /// All links of a shard. Methods return the event, if any, that the caller must deliver to the state machine.
@@ -90,7 +103,16 @@ impl Links {
         }
         let mut stream = Stream::new(ring, socket);
         stream.receive(ring, Tag::Link(link, SocketOp::Receive));
-        self.links.insert(link, Link { stream, peer, dirty: false, sent: 0, received: 0 });
+        self.links.insert(
+            link,
+            Link {
+                stream,
+                peer,
+                dirty: false,
+                traffic: PeerTraffic::default(),
+                counted: sys::TcpInfo::default(),
+            },
+        );
         true
     }
 
@@ -114,7 +136,7 @@ impl Links {
     pub fn received(&mut self, link: LinkId, buf: Vec<u8>, len: usize) {
         if let Some(entry) = self.links.get_mut(&link) {
             entry.stream.received(buf, len);
-            entry.received += len as u64;
+            entry.traffic.received += len as u64;
             self.bytes_in += len as u64;
         }
     }
@@ -143,7 +165,7 @@ impl Links {
     /// Queues bytes for the next flush. Closes the link if too much is unsent.
     pub fn send(&mut self, ring: &mut Ring<Tag>, link: LinkId, bytes: proto::Frames) -> Option<Event> {
         let entry = self.links.get_mut(&link)?;
-        entry.sent += bytes.len() as u64;
+        entry.traffic.sent += bytes.len() as u64;
         self.bytes_out += bytes.len() as u64;
         entry.stream.out().push_frames(bytes);
         if entry.stream.out().len() > UNSENT_MAX {
@@ -202,9 +224,8 @@ impl Links {
     pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
         let dialling = self.dialling.remove(&link).map(|(_, task)| task.abort());
         let established = self.links.remove(&link).map(|entry| {
-            let closed = self.closed.entry(entry.peer).or_default();
-            closed.sent += entry.sent;
-            closed.received += entry.received;
+            let totals = PeerTraffic { round_trip: None, smoothed_round_trip: None, ..entry.traffic };
+            self.closed.entry(entry.peer).or_default().merge(&totals);
             entry.stream.close(ring, Tag::Link(link, SocketOp::Send));
         });
         dialling.or(established).is_some()
@@ -212,15 +233,11 @@ impl Links {
 
     /// Returns the traffic with each node. This makes one system call per link.
     #[must_use]
-    pub fn traffic(&self, ring: &Ring<Tag>) -> BTreeMap<NodeId, PeerTraffic> {
+    pub fn traffic(&mut self, ring: &Ring<Tag>) -> BTreeMap<NodeId, PeerTraffic> {
         let mut peers = self.closed.clone();
-        for link in self.links.values() {
-            let traffic = peers.entry(link.peer).or_default();
-            traffic.sent += link.sent;
-            traffic.received += link.received;
-            let measured =
-                sys::tcp_info(&ring.descriptor(link.stream.fd())).ok().and_then(|info| info.round_trip);
-            traffic.round_trip = traffic.round_trip.into_iter().chain(measured).min();
+        for link in self.links.values_mut() {
+            link.measure(ring);
+            peers.entry(link.peer).or_default().merge(&link.traffic);
         }
         peers
     }

@@ -12,9 +12,10 @@ use proto::NodeId;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The ALPN name of the protocol.
 pub(super) const PROTOCOL: &[u8] = b"blockd-probe/1";
@@ -35,6 +36,12 @@ const BYTES_MAX: usize = 512 << 10;
 const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the test with large packets waits for the one with small packets, whose round trips it would prolong.
 const HEAD_START: Duration = Duration::from_millis(500);
+/// The number of connections that must all lose a full-size packet, so that random loss does not look like a wrong MTU.
+const MTU_CONNECTIONS: usize = 3;
+/// The time limit for opening these connections.
+const MTU_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time in which TCP retransmits a packet twice on a local network.
+const RETRANSMISSION_TIME: Duration = Duration::from_secs(1);
 
 /// Serves a probe whose client is a member of the cluster.
 pub(super) async fn serve(mut session: Box<Session>, socket: &mut impl Transport) {
@@ -66,28 +73,49 @@ async fn receive(session: &mut Session, socket: &mut impl Transport) -> io::Resu
     Ok(message)
 }
 
-/// Tests the path to `node` with small and with large packets, until `deadline` at the latest. The result lacks `peer`,
-/// `address` and `received_datagrams`.
+/// Tests the path to `node` with small and with large packets, until `deadline`. If only the large ones fail, it
+/// takes up to 1.5 s more to find out why. The result lacks `peer`, `address` and `received_datagrams`.
 pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Instant) -> LinkProbe {
-    let attempt = |segment| Attempt { tls, node, address, segment, stage: "connecting" };
+    let attempt = |segment| Attempt { tls, node, address, segment, stage: "connecting", accepted: false };
+    let mut with_small_packets = attempt(Some(SMALL_SEGMENT));
     let (small_done, head_start) = oneshot::channel::<()>();
     let (small, large) = tokio::join!(
         async {
             let _done = small_done;
-            attempt(Some(SMALL_SEGMENT)).run(deadline).await
+            with_small_packets.run(deadline).await
         },
         async {
             let _ = timeout(HEAD_START, head_start).await;
             attempt(None).run(deadline).await
         },
     );
+    let large_packets_lost =
+        small.is_ok() && large.is_err() && loses_full_packets(address).await.unwrap_or(false);
     LinkProbe {
+        accepted: with_small_packets.accepted,
+        large_packets_lost,
         mtu: route_mtu(address).unwrap_or(0),
         round_trip_seconds: small.as_ref().ok().map(Duration::as_secs_f64),
         small_error: small.err().unwrap_or_default(),
         large_error: large.err().unwrap_or_default(),
         ..LinkProbe::default()
     }
+}
+
+/// Returns whether the peer's kernel fails to acknowledge full-size packets. Unlike an exchange that times out, this
+/// does not depend on the speed of either process.
+async fn loses_full_packets(address: SocketAddr) -> io::Result<bool> {
+    let deadline = Instant::now() + MTU_CONNECT_TIMEOUT;
+    let mut sockets = Vec::new();
+    for _ in 0..MTU_CONNECTIONS {
+        let mut socket = timeout_at(deadline, TcpStream::connect(address)).await??;
+        let packet = vec![0; sys::tcp_info(&socket)?.segment_size as usize];
+        timeout_at(deadline, AsyncWriteExt::write_all(&mut socket, &packet)).await??;
+        sockets.push(socket);
+    }
+    sleep(RETRANSMISSION_TIME).await;
+    let is_lost = |info: sys::TcpInfo| info.unacknowledged > 0 && info.retransmitted >= 2;
+    Ok(sockets.iter().all(|socket| sys::tcp_info(socket).is_ok_and(is_lost)))
 }
 
 fn route_mtu(address: SocketAddr) -> io::Result<u32> {
@@ -108,11 +136,13 @@ struct Attempt<'a> {
     segment: Option<u16>,
     /// The current step, for error messages.
     stage: &'static str,
+    /// Whether the peer's host has accepted the connection.
+    accepted: bool,
 }
 
 impl Attempt<'_> {
     /// Returns the shortest round trip.
-    async fn run(mut self, deadline: Instant) -> Result<Duration, String> {
+    async fn run(&mut self, deadline: Instant) -> Result<Duration, String> {
         let cause = match timeout_at(deadline, self.exchange()).await {
             Ok(Ok(round_trip)) => return Ok(round_trip),
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -136,6 +166,7 @@ impl Attempt<'_> {
 
     async fn exchange(&mut self) -> io::Result<Duration> {
         let mut socket = self.connect().await?;
+        self.accepted = true;
         self.stage = "negotiating TLS";
         let (mut session, certificate) = Session::connect(self.tls, &mut socket, Some(PROTOCOL)).await?;
         let cluster = self.tls.credential().identity().cluster;
@@ -156,17 +187,15 @@ impl Attempt<'_> {
                 vec![full.min(MESSAGE_MAX), MESSAGE_MAX]
             }
         };
-        let mut shortest = Duration::MAX;
         let first = Instant::now();
         for size in sizes {
-            let start = Instant::now();
             send(&mut session, &mut socket, &vec![0; size as usize]).await?;
             receive(&mut session, &mut socket).await?;
-            shortest = shortest.min(start.elapsed());
             if self.segment.is_some() && first.elapsed() >= PINGING_TIME {
                 break;
             }
         }
-        Ok(shortest)
+        // The kernel's measurement includes the TCP handshake, for which neither process needs a CPU.
+        Ok(sys::tcp_info(&socket)?.round_trip.unwrap_or_default())
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-/// How long to wait for the nodes, whose tests take up to four seconds.
+/// How long to wait for the nodes, whose tests take up to five seconds.
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of orders that wait for a node which is not reading them. Further ones are dropped.
 const QUEUE: usize = 8;

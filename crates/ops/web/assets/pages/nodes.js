@@ -299,6 +299,7 @@ const LINK_COLUMNS = [
   { title: 'Peer', cell: ({ peer }) => nodeLink(peer) },
   { title: 'State', cell: ({ connected }) => badge(connected ? 'up' : 'not connected') },
   { title: 'Round trip', class: 'number', cell: (link) => measured(link.round_trip_seconds, format.latency) },
+  { title: 'Loss', class: 'number', cell: (link) => measured(link.loss_ratio, format.percent) },
   { title: 'Sent', class: 'number wide', cell: (link) => measured(link.sent_bytes_per_second, format.throughput) },
   {
     title: 'Received',

@@ -108,6 +108,7 @@ impl Telemetry {
             DriveSample {
                 io: rates(|activity| &activity.io),
                 recent: rates(|activity| &activity.recent),
+                lasting: activity.and_then(|activity| activity.lasting),
                 health: activity.and_then(|activity| activity.health.clone()),
                 drive: Some(drive),
             }
@@ -125,9 +126,16 @@ impl Telemetry {
         // Prometheus must keep a node that is down among its targets.
         let metrics_address =
             self.nodes.get(&node.id).map(|last| last.report.metrics_address.clone()).unwrap_or_default();
+        // An overload may be the reason why the node counts as down.
+        let cpu_wait_seconds = self.current(node.id, now).map_or(0.0, |last| last.report.cpu_wait_seconds);
         let Some(Received { report, clock_offset_ms, .. }) = self.current(node.id, now).filter(|_| node.up)
         else {
-            return NodeSample { node: Some(node), metrics_address, ..NodeSample::default() };
+            return NodeSample {
+                node: Some(node),
+                metrics_address,
+                cpu_wait_seconds,
+                ..NodeSample::default()
+            };
         };
         NodeSample {
             node: Some(node),
@@ -144,6 +152,8 @@ impl Telemetry {
             cache: report.cache,
             shards: report.shards.clone(),
             shards_after_restart: report.shards_after_restart,
+            cpu_wait_seconds,
+            has_problems: report.has_problems,
         }
     }
 
