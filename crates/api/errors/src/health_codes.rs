@@ -172,6 +172,11 @@ health_codes! {
     /// drill's volume, or when `blockctl job list` no longer shows the drill.
     FIRE_DRILL_FAILED "A fire drill has found wrong data"
 
+    /// blockd waits 10 ms or more for a CPU whenever it has work. That delays every volume with a replica on the host,
+    /// and is not held against its drives or links. Move guests away, stop the process that takes the CPUs, or raise a
+    /// CPU limit on blockd. If all hosts are equally busy, this is reported only as the cause of another problem.
+    HOST_OVERLOADED "A host is short of CPU time"
+
     /// The named metad could not unwrap the keys of encrypted volumes, so they could not be attached if it became
     /// the leader. Copy the key file, and any token or certificate that it names, to that host. No restart is
     /// needed. `blockctl key status` shows the state of each metad.
@@ -191,6 +196,11 @@ health_codes! {
     /// firewalls between them.
     LINK_DOWN "Network between two nodes is partitioned"
 
+    /// TCP keeps retransmitting 1 % or more of the packets between two nodes, and guests wait for that. If several links
+    /// are affected, the message begins with the node that they share. Check its cable, optic and switch port, and
+    /// whether the port is congested. `ip -s link` shows the errors of a host's interfaces.
+    LINK_LOSSY "Packet loss between two nodes"
+
     /// Small packets pass between two nodes but full-size ones are lost, or the nodes have different MTUs.
     /// Connections then work until they carry data. Set the same MTU on all nodes and on every switch between them.
     /// For an MTU of 9000, `ping -M do -s 8972 PEER` tests the path.
@@ -199,6 +209,11 @@ health_codes! {
     /// Packets or connections pass between two nodes in only one direction. The usual cause is a firewall rule on
     /// the node that cannot be reached, or a missing route on the other.
     LINK_ONE_WAY "One-way partition between two nodes"
+
+    /// Even the shortest round trip between two nodes takes 10 ms, or 50 ms if they are in different zones, and five
+    /// times as long as on the fastest other link. Check the route, the negotiated speed and other traffic on the path.
+    /// If the nodes are far apart on purpose, put them into different zones.
+    LINK_SLOW "High latency between two nodes"
 
     /// The backups of the metadata in a repository have their own key, which is lost with the metads. Run
     /// `blockctl key export --metadata FILE`, and keep the file outside the cluster. Only `blockctl doctor`
@@ -418,9 +433,6 @@ health_codes! {
 
     /// A guest has been waiting for a request for at least five seconds. The message names the likely
     /// cause and the nodes involved. The request is not lost, and completes once the cause is resolved.
-    ///
-    /// If small frames pass and large ones do not, compare the MTU of both nodes and of every switch
-    /// between them. For an MTU of 9000, `ping -M do -s 8972 PEER` tests the path.
     VOLUME_STALLED "A guest's I/O is stalled"
 
     /// Some chunks have no in-sync replica on a running node, so reads and writes to them block. Start

@@ -62,13 +62,10 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
     let volume = stall.volume.split(['@', ':']).next().unwrap_or_default();
     let show = format!("see blockctl volume show {volume}");
     match stall.cause {
+        // A wrong MTU, packet loss and an overloaded host all look like this. Only a test of the link tells them apart.
         StallCause::LargeFramesLost => (
-            format!(
-                "small frames reach {peers} but large ones do not, which suggests an MTU mismatch or an overloaded host"
-            ),
-            format!(
-                "set the same MTU on {own}, {peers} and the switches between them, and check the CPU load of these hosts"
-            ),
+            format!("connections to {peers} succeed, but requests time out for an unknown reason"),
+            "run blockctl doctor, which tests the links and the drives".to_owned(),
         ),
         StallCause::Unreachable => (
             format!("there is no connection to {peers}"),

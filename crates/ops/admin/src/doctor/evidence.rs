@@ -1,11 +1,14 @@
 //! The facts on which the rules work. Any of them may be missing, because the cluster may be broken.
 
 use api::v1::{
-    self, ApiToken, BlockdStatus, ClusterSample, Drive, DriveSample, HealthCheck, LinkProbe, MetadInfo, Node,
-    NodeExamination, User, Versions, Volume,
+    self, ApiToken, BlockdStatus, ClusterSample, Drive, DriveSample, HealthCheck, LinkActivity, LinkProbe,
+    MetadInfo, Node, NodeExamination, NodeSample, User, Versions, Volume,
 };
 use errors::Failure;
 use std::collections::BTreeMap;
+
+/// A host is overloaded if its blockd waits this long for a CPU whenever it has work.
+const OVERLOAD_SECONDS: f64 = 0.010;
 
 /// The response of one metad about itself.
 #[derive(Debug, Default)]
@@ -103,6 +106,29 @@ impl Evidence {
 
     pub(super) fn node(&self, id: u32) -> Option<&Node> {
         self.nodes().find(|node| node.id == id)
+    }
+
+    pub(super) fn measured(&self, id: u32) -> Option<&NodeSample> {
+        self.sample.nodes.iter().find(|sample| sample.node.as_ref().is_some_and(|node| node.id == id))
+    }
+
+    pub(super) fn cpu_wait_seconds(&self, node: u32) -> f64 {
+        self.measured(node).map_or(0.0, |sample| sample.cpu_wait_seconds)
+    }
+
+    /// Returns whether the node is so short of CPU time that its timeouts prove nothing about its hardware.
+    pub(super) fn is_overloaded(&self, node: u32) -> bool {
+        self.cpu_wait_seconds(node) >= OVERLOAD_SECONDS
+    }
+
+    /// Returns the replication traffic from one node to another.
+    pub(super) fn traffic(&self, from: u32, to: u32) -> Option<&LinkActivity> {
+        self.measured(from)?.links.iter().find(|link| link.peer == to)
+    }
+
+    /// Returns whether either node reports that it has no connection to the other.
+    pub(super) fn is_disconnected(&self, a: u32, b: u32) -> bool {
+        [self.traffic(a, b), self.traffic(b, a)].into_iter().flatten().any(|link| !link.connected)
     }
 
     pub(super) fn node_name(&self, id: u32) -> String {

@@ -16,6 +16,8 @@ pub enum Rank {
     Network,
     Node,
     Drive,
+    /// A link or a host works, but badly. That may last for days, and must not hide an outage.
+    Impairment,
     /// A consequence, such as a degraded volume. It is the verdict only if no cause was found.
     Symptom,
     /// A problem that explains no symptom, such as a certificate that expires next week.

@@ -16,7 +16,7 @@ const NONE: [&str; 0] = [];
 fn a_stall_is_an_error_that_names_the_volume_the_peer_and_the_cause() {
     let (mut fleet, _) = Fleet::with_guest(3, 16);
     let causes = [
-        (StallCause::LargeFramesLost, "MTU mismatch"),
+        (StallCause::LargeFramesLost, "time out for an unknown reason"),
         (StallCause::TooFewReplicas, "too few replicas"),
         (StallCause::NoSpace, "no space"),
     ];

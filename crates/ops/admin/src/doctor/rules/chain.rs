@@ -1,12 +1,22 @@
 //! Orders the findings: the root cause of the worst problem first, and each cause before its consequences.
 
 use super::repairs::repair;
-use crate::doctor::evidence::Evidence;
+use crate::doctor::evidence::{Evidence, host_of};
 use crate::doctor::report::{Finding, Grade, Rank, Scope};
 use errors::health_codes;
 use proto::text::drive_id;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+
+/// The signs of one failing drive. The first one that it shows stands for the later ones.
+const DRIVE_FAULTS: &[&str] = &[
+    health_codes::DRIVE_DOWN,
+    health_codes::DRIVE_TEST_FAILED,
+    health_codes::DRIVE_FAILING,
+    health_codes::DRIVE_SLOW,
+    health_codes::DRIVE_MEDIA_ERRORS,
+    health_codes::DRIVE_BAD_BLOCKS,
+];
 
 /// Sorts the findings, and sets their `key`, `repair` and `caused_by`.
 pub fn arrange(evidence: &Evidence, findings: &mut [Finding]) {
@@ -72,19 +82,52 @@ fn key(evidence: &Evidence, finding: &Finding) -> String {
     if object.is_empty() { finding.code.clone() } else { format!("{}/{object}", finding.code) }
 }
 
+/// Returns whether the finding is a fault that can stall volumes or cost replicas.
+pub(super) fn is_outage(finding: &Finding) -> bool {
+    matches!(finding.rank, Rank::Network | Rank::Node | Rank::Drive | Rank::Impairment)
+        && finding.code != health_codes::STATE_DIR_FULL
+}
+
+/// Returns whether `cause` makes a metad unreachable together with the node on its host.
+fn cuts_off_metad(evidence: &Evidence, cause: &Finding, id: u64) -> bool {
+    let Some(node) = evidence.node_beside(id) else { return false };
+    match &cause.scope {
+        Scope::Node(host) if *host == node.id => {
+            // If the host's blockd still reaches the leader, its metad has a problem of its own.
+            cause.code == health_codes::HOST_OVERLOADED || evidence.examination(node.id).is_none()
+        }
+        Scope::Links(hub, others) if *hub == node.id || *others == [node.id] => {
+            let mut members = evidence.leader().into_iter().flat_map(|leader| &leader.members);
+            members.any(|metad| metad.id == id && host_of(&metad.address) == host_of(&node.data_address))
+        }
+        _ => false,
+    }
+}
+
 /// Returns whether `cause` leads directly to `effect`. The relation must have no cycle.
 fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
-    let is_outage = matches!(cause.rank, Rank::Network | Rank::Node | Rank::Drive)
-        && cause.code != health_codes::STATE_DIR_FULL;
+    let is_outage = is_outage(cause);
     match (effect.code.as_str(), &effect.scope) {
-        (health_codes::METAD_DOWN, Scope::Metad(id)) => {
-            // A host whose blockd still responds is not off, so its metad has a problem of its own.
-            let node = evidence.node_beside(*id).filter(|node| !evidence.is_running(node));
-            is_outage && node.is_some_and(|node| cause.scope == Scope::Node(node.id))
+        (health_codes::METAD_DOWN | health_codes::METAD_BEHIND, Scope::Metad(id)) => {
+            is_outage && cuts_off_metad(evidence, cause, *id)
         }
-        (health_codes::NODE_DOWN | health_codes::NODE_FLAPPING, Scope::Node(node)) => {
-            is_outage
-                && matches!(&cause.scope, Scope::Links(hub, others) if hub == node || others.contains(node))
+        (health_codes::NODE_DOWN | health_codes::NODE_FLAPPING, Scope::Node(node)) => match &cause.scope {
+            Scope::Links(hub, others) => is_outage && (hub == node || others.contains(node)),
+            scope => cause.code == health_codes::HOST_OVERLOADED && *scope == effect.scope,
+        },
+        // One bad port can break each of its links in another way.
+        (_, Scope::Links(node, peers)) => {
+            matches!(&cause.scope, Scope::Links(hub, others)
+                if is_outage && others.len() > peers.len() && (hub == node || *peers == [*hub]))
+        }
+        (_, Scope::Drive(_)) if cause.scope == effect.scope => {
+            let place = |finding: &Finding| DRIVE_FAULTS.iter().position(|code| finding.code == *code);
+            place(cause).is_some() && place(cause) < place(effect)
+        }
+        (health_codes::NODE_PROBLEM | health_codes::NODE_UNREPORTED, _) => is_outage,
+        // The capacity counts only the drives that are up.
+        (health_codes::CLUSTER_FILLING_UP | health_codes::CLUSTER_NO_REBUILD_SPACE, _) => {
+            is_outage && (cause.rank == Rank::Node || cause.code == health_codes::DRIVE_DOWN)
         }
         (health_codes::VOLUME_STALLED, _) => {
             is_outage || (cause.code == health_codes::KEYS_UNAVAILABLE && cause.severity() == Grade::Error)

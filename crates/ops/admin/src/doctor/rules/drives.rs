@@ -17,8 +17,8 @@ const FLOOR_SECONDS_FEW: f64 = 0.050;
 const MANY_PER_SECOND: f64 = 8.0;
 /// A mean of fewer operations than this, about 20 in a minute, could come from one outlier.
 const RATE_MIN: f64 = 0.3;
-/// blockd measures a latency in its event loop, so a latency below this multiple of the loop's delay proves nothing.
-const EVENT_LOOP_FACTOR: f64 = 4.0;
+/// A test read may include this many of its host's mean waits for a CPU.
+const WAITS_PER_READ: f64 = 10.0;
 /// The forecast causes a warning this many days before the cluster is full.
 const FORECAST_DAYS: f64 = 14.0;
 
@@ -26,7 +26,9 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     if !evidence.has_leader() {
         return;
     }
-    for (drive, sample) in evidence.drives() {
+    // The remedy for a bad drive is to drain it, which must end the warning.
+    let is_drained = |drive: &Drive| drive.state() == v1::DriveState::Draining && drive.replicas == 0;
+    for (drive, sample) in evidence.drives().filter(|(drive, _)| !is_drained(drive)) {
         if !report.findings.iter().any(|known| {
             known.rank == Rank::Drive && known.area() == Area::Drives && known.scope == Scope::Drive(drive.id)
         }) {
@@ -79,6 +81,9 @@ fn with_remedy(finding: Finding, drive: &Drive) -> Finding {
 }
 
 fn unresponsive(evidence: &Evidence, drive: &Drive) -> Option<Finding> {
+    if evidence.is_overloaded(drive.node) {
+        return None;
+    }
     let mut probes = evidence.examination(drive.node)?.drives.iter();
     let error = &probes.find(|probe| probe.drive == drive.id && !probe.error.is_empty())?.error;
     let finding = Finding::new(
@@ -89,24 +94,40 @@ fn unresponsive(evidence: &Evidence, drive: &Drive) -> Option<Finding> {
     Some(with_remedy(finding.error().cause(error), drive).next_on(&drive.node_name, "dmesg --level=err,warn"))
 }
 
-/// A mean latency in seconds, and the latency up to which it is harmless.
-type Measurement = Option<(f64, f64)>;
+/// The kinds of operations by which drives are compared.
+const OPERATIONS: [&str; 4] = ["test reads", "recent reads", "recent writes", "recent flushes"];
 
-fn measurements(
-    evidence: &Evidence,
-    drive: &Drive,
-    sample: &DriveSample,
-) -> [(&'static str, Measurement); 4] {
+/// Returns the mean latency of each of [`OPERATIONS`] in seconds, if it can serve as a yardstick for other drives.
+fn yardsticks(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> [Option<f64>; 4] {
     let io = sample.recent.unwrap_or_default();
-    let recent = |rate: f64, seconds| {
-        (rate >= RATE_MIN)
-            .then_some((seconds, if rate >= MANY_PER_SECOND { FLOOR_SECONDS } else { FLOOR_SECONDS_FEW }))
+    [
+        evidence.test_read_seconds(drive),
+        (io.read_iops >= RATE_MIN).then_some(io.read_latency_seconds),
+        (io.write_iops >= RATE_MIN).then_some(io.write_latency_seconds),
+        (io.flush_iops >= RATE_MIN).then_some(io.flush_latency_seconds),
+    ]
+}
+
+/// Returns the latency of each of [`OPERATIONS`] in seconds, if it is high without the host's waits for a CPU.
+fn high_latencies(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> [Option<f64>; 4] {
+    let high = |rate: f64, seconds: f64| {
+        let floor = if rate >= MANY_PER_SECOND { FLOOR_SECONDS } else { FLOOR_SECONDS_FEW };
+        (seconds > floor).then_some(seconds)
+    };
+    let test_read = evidence.test_read_seconds(drive).unwrap_or_default();
+    let io = sample.recent.unwrap_or_default();
+    let lasting = sample.lasting.unwrap_or_default();
+    // Sessions stop writing to a slow drive. It remains the reason why their volumes are degraded.
+    let is_degraded = || evidence.checks().iter().any(|check| check.code == health_codes::VOLUME_DEGRADED);
+    let writes = match lasting.writes_have_stopped {
+        true => high(MANY_PER_SECOND, lasting.write_seconds).filter(|_| is_degraded()),
+        false => high(io.write_iops, lasting.write_seconds),
     };
     [
-        ("test reads", evidence.test_read_seconds(drive).map(|seconds| (seconds, FLOOR_SECONDS_FEW))),
-        ("recent reads", recent(io.read_iops, io.read_latency_seconds)),
-        ("recent writes", recent(io.write_iops, io.write_latency_seconds)),
-        ("recent flushes", recent(io.flush_iops, io.flush_latency_seconds)),
+        high(0.0, test_read - WAITS_PER_READ * evidence.cpu_wait_seconds(drive.node)),
+        high(io.read_iops, lasting.read_seconds),
+        writes,
+        high(io.flush_iops, lasting.flush_seconds),
     ]
 }
 
@@ -126,8 +147,8 @@ pub fn has_slow_drive(evidence: &Evidence) -> bool {
 
 fn slow(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> Option<Finding> {
     // The leader runs this for every status, so the usual case must not compare all pairs of drives.
-    let own = measurements(evidence, drive, sample);
-    if own.iter().filter_map(|(_, measured)| *measured).all(|(seconds, floor)| seconds <= floor) {
+    let own = high_latencies(evidence, drive, sample);
+    if own.iter().all(Option::is_none) {
         return None;
     }
     // The current load matters too, because a burst that has just begun delays the test reads.
@@ -138,14 +159,14 @@ fn slow(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> Option<Find
             && is_as_busy(of_other.io, sample.io)
     };
     let peers: Vec<_> =
-        evidence.drives().filter(is_peer).map(|(d, sample)| measurements(evidence, d, sample)).collect();
-    let event_loop = evidence.examination(drive.node).map_or(0.0, |node| node.event_loop_delay_seconds);
-    let compare = |(index, (what, own)): (usize, (&str, Measurement))| {
-        let (seconds, floor) = own?;
-        let mut others: Vec<f64> = peers.iter().filter_map(|peer| Some(peer[index].1?.0)).collect();
+        evidence.drives().filter(is_peer).map(|(d, sample)| yardsticks(evidence, d, sample)).collect();
+    let compare = |(index, own): (usize, Option<f64>)| {
+        let seconds = own?;
+        let what = OPERATIONS[index];
+        let mut others: Vec<f64> = peers.iter().filter_map(|peer| peer[index]).collect();
         others.sort_by(f64::total_cmp);
         let median = *others.get(others.len() / 2)?;
-        (seconds > floor.max(median * SLOW_FACTOR).max(event_loop * EVENT_LOOP_FACTOR)).then(|| {
+        (seconds > median * SLOW_FACTOR).then(|| {
             format!(
                 "{what} take {}, against {} on {}",
                 milliseconds(seconds),

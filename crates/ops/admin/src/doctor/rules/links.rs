@@ -1,11 +1,25 @@
-//! The network between each pair of nodes, judged from the tests of both ends.
+//! The network between each pair of nodes, judged from TCP's statistics and from the tests of both ends.
+//!
+//! Only the kernel's observations count against a link: a connection that is not accepted, a retransmission, a round
+//! trip. An exchange can also time out because one of the processes is slow.
 
 use crate::doctor::evidence::{Evidence, host_of};
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope, milliseconds};
-use api::v1::{LinkProbe, Node};
+use api::v1::{LinkActivity, LinkProbe};
 use errors::health_codes;
 use proto::text::{count, list};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
+/// A link is lossy from this share of retransmissions on, if they are spread over more reports than one outage spans.
+const LOSS_RATIO: f64 = 0.01;
+const LOSSY_REPORTS: u32 = 4;
+/// A link is slow from this round trip on, if the fastest other link is faster by [`SLOW_FACTOR`].
+pub const SLOW_LINK_SECONDS: f64 = 0.010;
+const SLOW_SECONDS_BETWEEN_ZONES: f64 = 0.050;
+const SLOW_FACTOR: f64 = 5.0;
+/// With this much traffic, a node may fill the queues of a sound gigabit port by itself.
+const BUSY_BYTES_PER_SECOND: f64 = 50e6;
 /// The largest IP packet in bytes. The loopback interface has a larger MTU.
 const PACKET_MAX: u32 = 65_535;
 /// The MTU that is assumed if a node could not determine its own.
@@ -20,6 +34,10 @@ enum Kind {
     /// `from` cannot connect to `to`, but `to` can connect to `from`.
     OneWayConnections,
     LargePacketsLost,
+    Lossy,
+    Slow,
+    /// The nodes have no connection, although their hosts accept one.
+    Unknown,
     /// The ends have different MTUs, which TCP has been able to work around.
     MtuDiffers,
 }
@@ -30,16 +48,15 @@ impl Kind {
     }
 }
 
-/// A faulty link. `from` has made the `probe` that has failed, and has the larger MTU if both have.
+/// A faulty link. `from` has made the test that has failed, and has the larger MTU if both have.
 #[derive(Clone, Copy)]
-struct Fault<'a> {
+struct Fault {
     kind: Kind,
     from: u32,
     to: u32,
-    probe: &'a LinkProbe,
 }
 
-impl Fault<'_> {
+impl Fault {
     /// Returns the other end if `node` is the source or, with `as_source` false, the target.
     fn other_end(&self, node: u32, as_source: bool) -> Option<u32> {
         let is_possible = |is_source| is_source == as_source || !self.kind.has_direction();
@@ -52,18 +69,40 @@ impl Fault<'_> {
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     // The links to a dead node fail too, but they are not the problem.
-    let nodes: Vec<&Node> = evidence.nodes().filter(|node| node.up || evidence.is_running(node)).collect();
-    let pairs = nodes.iter().enumerate().flat_map(|(i, a)| nodes[i + 1..].iter().map(|b| (a.id, b.id)));
-    let tested: Vec<_> =
-        pairs.filter(|(a, b)| evidence.probe(*a, *b).or(evidence.probe(*b, *a)).is_some()).collect();
-    let mut faults: Vec<Fault> = tested.iter().filter_map(|(a, b)| judge(evidence, *a, *b)).collect();
+    let running = evidence.nodes().filter(|node| node.up || evidence.is_running(node));
+    let running = BTreeSet::from_iter(running.map(|node| node.id));
+    let pair =
+        |a: u32, b: u32| (running.contains(&a) && running.contains(&b)).then_some((a.min(b), a.max(b)));
+    let mut tested = BTreeSet::new();
+    for examination in evidence.examinations.iter().flatten() {
+        tested.extend(examination.links.iter().filter_map(|probe| pair(examination.node, probe.peer)));
+    }
+    let mut pairs = tested.clone();
+    for sample in &evidence.sample.nodes {
+        let lossy = sample.links.iter().filter(|link| is_lossy(link));
+        pairs.extend(lossy.filter_map(|link| pair(sample.node.as_ref()?.id, link.peer)));
+    }
+
+    let mut faults = Vec::new();
+    let mut working = 0;
+    for (a, b) in pairs {
+        if let Some(fault) = judge(evidence, a, b) {
+            faults.push(fault);
+        } else if let Some(error) = error_between(evidence, a, b) {
+            let [a, b] = [a, b].map(|node| evidence.node_name(node));
+            report.gaps.push(format!(
+                "The link between {a} and {b}: its test has failed for an unknown reason ({error})"
+            ));
+        } else {
+            working += usize::from(tested.contains(&(a, b)));
+        }
+    }
     if evidence.nodes().count() == 1 {
         report.areas.insert(Area::Links, "none, because there is only one node".into());
     } else if !tested.is_empty() {
         let probes = evidence.examinations.iter().flatten().flat_map(|examination| &examination.links);
         let slowest = probes.filter_map(|probe| probe.round_trip_seconds).max_by(f64::total_cmp);
         let slowest = slowest.map(|seconds| format!("; round trip up to {}", milliseconds(seconds)));
-        let working = tested.len() - faults.len();
         let all = count(tested.len(), "link");
         report.areas.insert(
             Area::Links,
@@ -71,50 +110,106 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         );
     }
     // One misconfigured host breaks all its links, which should be one finding.
-    while let Some((first, node, as_source)) = most_common_end(&faults) {
+    while let Some((first, node, as_source)) = most_common_end(evidence, &faults) {
         let belongs = |fault: &Fault| fault.other_end(node, as_source).filter(|_| fault.kind == first.kind);
         let others: Vec<u32> = faults.iter().filter_map(belongs).collect();
         faults.retain(|fault| belongs(fault).is_none());
-        report.findings.push(describe(evidence, first, node, as_source, others));
+        report.findings.push(describe(evidence, first, node, as_source, &others));
     }
 }
 
-fn judge(evidence: &Evidence, a: u32, b: u32) -> Option<Fault<'_>> {
-    let probe = |from, to| evidence.probe(from, to).map(|probe| Fault { kind: Kind::Down, from, to, probe });
-    let mut ends: Vec<Fault> = [probe(a, b), probe(b, a)].into_iter().flatten().collect();
-    ends.sort_by_key(|end| std::cmp::Reverse(end.probe.mtu));
-    let as_kind = |kind, end: &Fault<'_>| Some(Fault { kind, ..probe(end.from, end.to)? });
-    let (failed, passed): (Vec<Fault>, Vec<Fault>) =
-        ends.iter().partition(|end| !end.probe.small_error.is_empty());
-    match (&failed[..], &passed[..]) {
-        // The end that has received datagrams is the one whose own packets are lost.
-        ([x, y], _) if x.probe.received_datagrams != y.probe.received_datagrams => {
-            as_kind(Kind::OneWayPackets, if x.probe.received_datagrams { x } else { y })
-        }
-        ([end], [_]) => as_kind(Kind::OneWayConnections, end),
-        ([end, ..], _) => as_kind(Kind::Down, end),
-        ([], _) => match (ends.iter().find(|end| !end.probe.large_error.is_empty()), &ends[..]) {
-            (Some(end), _) => as_kind(Kind::LargePacketsLost, end),
-            (None, [x, y]) if y.probe.mtu != 0 && x.probe.mtu != y.probe.mtu => as_kind(Kind::MtuDiffers, x),
-            (None, _) => None,
-        },
+fn is_lossy(link: &LinkActivity) -> bool {
+    link.loss_ratio >= LOSS_RATIO && link.lossy_reports >= LOSSY_REPORTS
+}
+
+/// Returns why a test between two nodes has failed.
+fn error_between(evidence: &Evidence, a: u32, b: u32) -> Option<&String> {
+    let probes = [evidence.probe(a, b), evidence.probe(b, a)].into_iter().flatten();
+    probes.flat_map(|probe| [&probe.small_error, &probe.large_error]).find(|error| !error.is_empty())
+}
+
+fn judge(evidence: &Evidence, a: u32, b: u32) -> Option<Fault> {
+    // The peer of a probe is the target of its fault.
+    let fault = |kind: Kind, to: u32| Some(Fault { kind, from: if to == b { a } else { b }, to });
+    let mut probes = Vec::from_iter([evidence.probe(a, b), evidence.probe(b, a)].into_iter().flatten());
+    probes.sort_by_key(|probe| Reverse(probe.mtu));
+    if let Some(probe) = probes.iter().find(|probe| probe.large_packets_lost) {
+        return fault(Kind::LargePacketsLost, probe.peer);
     }
+    // Loss also makes some connections fail, so it is checked before them.
+    let has_cpu = !evidence.is_overloaded(a) && !evidence.is_overloaded(b);
+    if has_cpu && [evidence.traffic(a, b), evidence.traffic(b, a)].into_iter().flatten().any(is_lossy) {
+        return fault(Kind::Lossy, b);
+    }
+
+    let is_disconnected = evidence.is_disconnected(a, b);
+    let (failed, passed): (Vec<&LinkProbe>, Vec<&LinkProbe>) =
+        probes.iter().copied().partition(|probe| !probe.small_error.is_empty() && !probe.accepted);
+    match (&failed[..], &passed[..]) {
+        // An overloaded node may begin to connect only when its time is up.
+        ([_], [_]) if !has_cpu => None,
+        ([_, ..], _) if !has_cpu && !is_disconnected => None,
+        // The end that has received datagrams is the one whose own packets are lost.
+        ([x, y], _) if x.received_datagrams != y.received_datagrams => {
+            fault(Kind::OneWayPackets, if x.received_datagrams { x.peer } else { y.peer })
+        }
+        ([probe], [_]) => fault(Kind::OneWayConnections, probe.peer),
+        ([probe, ..], _) => fault(Kind::Down, probe.peer),
+        _ if is_slow(evidence, a, b) => fault(Kind::Slow, b),
+        _ if has_cpu && is_disconnected && error_between(evidence, a, b).is_some() => fault(Kind::Unknown, b),
+        (_, [x, y]) if y.mtu != 0 && x.mtu != y.mtu => fault(Kind::MtuDiffers, x.peer),
+        _ => None,
+    }
+}
+
+/// Returns the shortest round trip of the tests between two nodes, in seconds.
+fn round_trip(evidence: &Evidence, a: u32, b: u32) -> Option<f64> {
+    let probes = [evidence.probe(a, b), evidence.probe(b, a)];
+    probes.into_iter().filter_map(|probe| probe?.round_trip_seconds).min_by(f64::total_cmp)
+}
+
+fn is_slow(evidence: &Evidence, a: u32, b: u32) -> bool {
+    let zone = |id: u32| evidence.node(id).map(|node| &node.zone);
+    let floor = if zone(a) == zone(b) { SLOW_LINK_SECONDS } else { SLOW_SECONDS_BETWEEN_ZONES };
+    let Some(seconds) = round_trip(evidence, a, b).filter(|seconds| *seconds >= floor) else { return false };
+    let is_busy = |id: u32| {
+        let links = evidence.measured(id).into_iter().flat_map(|sample| &sample.links);
+        links.map(|link| link.sent_bytes_per_second + link.received_bytes_per_second).sum::<f64>()
+            >= BUSY_BYTES_PER_SECOND
+    };
+    let others = evidence.examinations.iter().flatten().filter(|one| one.node != a && one.node != b);
+    let fastest =
+        others.flat_map(|one| &one.links).filter_map(|probe| probe.round_trip_seconds).min_by(f64::total_cmp);
+    !is_busy(a) && !is_busy(b) && fastest.is_none_or(|fastest| seconds >= fastest * SLOW_FACTOR)
+}
+
+/// Returns the share of the packets between two nodes that is lost in the worse direction.
+fn loss(evidence: &Evidence, a: u32, b: u32) -> f64 {
+    let both = [evidence.traffic(a, b), evidence.traffic(b, a)];
+    both.into_iter().flatten().map(|link| link.loss_ratio).fold(0.0, f64::max)
 }
 
 /// Returns a fault, the end of it that most faults of its kind share, and whether that end is the source.
-fn most_common_end<'a>(faults: &[Fault<'a>]) -> Option<(Fault<'a>, u32, bool)> {
+fn most_common_end(evidence: &Evidence, faults: &[Fault]) -> Option<(Fault, u32, bool)> {
     let ends = faults.iter().flat_map(|fault| [(*fault, fault.from, true), (*fault, fault.to, false)]);
     ends.rev().max_by_key(|(one, node, as_source)| {
-        faults
-            .iter()
-            .filter(|fault| fault.kind == one.kind && fault.other_end(*node, *as_source).is_some())
-            .count()
+        let is_shared =
+            |fault: &&Fault| fault.kind == one.kind && fault.other_end(*node, *as_source).is_some();
+        let shared = faults.iter().filter(is_shared).count();
+        // The links of a bad port reach the threshold one by one. The loss on the others already points to that port.
+        if one.kind == Kind::Lossy && shared == 1 {
+            return (shared, evidence.nodes().filter(|peer| loss(evidence, *node, peer.id) > 0.0).count());
+        }
+        (shared, 0)
     })
 }
 
 /// Returns the finding for the links between `node` and `others`, of which `example` is one.
-fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, others: Vec<u32>) -> Finding {
-    let Fault { kind, probe, .. } = example;
+fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, others: &[u32]) -> Finding {
+    let probe = evidence.probe(example.from, example.to).cloned().unwrap_or_else(|| LinkProbe {
+        address: evidence.node(example.to).map(|node| node.data_address.clone()).unwrap_or_default(),
+        ..LinkProbe::default()
+    });
     let hub = evidence.node_name(node);
     let rest = list(&Vec::from_iter(others.iter().map(|id| evidence.node_name(*id))));
     let (sources, targets) = if as_source { (&hub, &rest) } else { (&rest, &hub) };
@@ -126,8 +221,14 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
     let finding = |code, summary| {
         Finding::new(Area::Links, code, summary)
             .error()
-            .about(Rank::Network, Scope::Links(node, others.clone()))
+            .about(Rank::Network, Scope::Links(node, others.to_vec()))
     };
+    let impairment = |code: &str, problem: &str| {
+        Finding::new(Area::Links, code, format!("{problem} between {hub} and {rest}"))
+            .about(Rank::Impairment, Scope::Links(node, others.to_vec()))
+            .next_on(&from, format!("ping -c 100 -i 0.2 {host}"))
+    };
+    let ports = if others.len() > 1 { hub.clone() } else { format!("{hub} and {rest}") };
     let one_way = |problem: &str| {
         finding(
             health_codes::LINK_ONE_WAY,
@@ -149,7 +250,25 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
             .remedy(format!("set the same MTU on {hub}, {rest} and every switch between them"))
             .next_on(&from, ping_command(host, probe.mtu))
     };
-    match kind {
+    match example.kind {
+        Kind::Lossy => {
+            let percent = loss(evidence, example.from, example.to) * 100.0;
+            impairment(health_codes::LINK_LOSSY, "Packet loss")
+                .cause(format!("TCP retransmits {percent:.0}% of the packets between {from} and {to}"))
+                .remedy(format!("check the cable, optic and switch port of {ports} for errors or congestion"))
+        }
+        Kind::Slow => {
+            let time = milliseconds(round_trip(evidence, example.from, example.to).unwrap_or_default());
+            impairment(health_codes::LINK_SLOW, "High network latency")
+                .cause(format!("the shortest round trip between {from} and {to} takes {time}"))
+                .remedy(format!("check the route, the port speed and the other traffic of {ports}"))
+        }
+        Kind::Unknown => {
+            let error = error_between(evidence, example.from, example.to).unwrap_or(error);
+            impairment(health_codes::LINK_DOWN, "Connections fail")
+                .cause(format!("unknown; {from} and {to} can connect, but their test fails ({error})"))
+                .remedy(format!("check the logs, the load and the network of {ports}"))
+        }
         Kind::Down => {
             finding(health_codes::LINK_DOWN, format!("The network between {hub} and {rest} is partitioned"))
                 .cause(format!("{from} cannot connect to {to} at {address} ({error})"))

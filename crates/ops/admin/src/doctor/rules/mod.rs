@@ -11,6 +11,7 @@ mod drives;
 mod health;
 mod links;
 mod nodes;
+mod overload;
 mod quorum;
 mod repairs;
 #[cfg(test)]
@@ -43,6 +44,7 @@ pub(super) fn apply(evidence: &Evidence) -> Report {
         certificates::check,
         links::check,
         drives::check,
+        overload::check,
         volume::check,
     ];
     rules.iter().for_each(|rule| rule(evidence, &mut report));

@@ -119,11 +119,17 @@ fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
             format!("its blockd is not running: the host refuses connections to {data_address}"),
             "start blockd",
         ),
+        Some(error) if evidence.probes_to(node.id).any(|probe| probe.accepted) => (
+            format!(
+                "unknown; its host accepts connections to {data_address}, but blockd does not respond ({error})"
+            ),
+            "check the host's load, memory and kernel log, and restart blockd if it hangs",
+        ),
         Some(error) => (
             format!("nothing responds at {data_address} ({error}), so the host is off, hung or disconnected"),
             "check the host's power and network, and that blockd runs",
         ),
-        None => ("metad receives no heartbeat from it".into(), "start the host and its blockd"),
+        None => ("unknown; metad receives no heartbeat from it".into(), "start the host and its blockd"),
     };
     let finding = finding.cause(cause).remedy(remedy);
     let silent = evidence.checks().iter().filter(|check| check.code == health_codes::METAD_DOWN);

@@ -112,6 +112,14 @@ impl Evidence {
     fn set_writes(&mut self, drive: usize, write_iops: f64, write_latency_seconds: f64) {
         self.sample.drives[drive - 1].recent =
             Some(IoRates { write_iops, write_latency_seconds, ..Default::default() });
+        self.sample.drives[drive - 1].lasting =
+            Some(LastingLatencies { write_seconds: write_latency_seconds, ..Default::default() });
+    }
+
+    fn lose_packets(&mut self, from: usize, peer: u32, loss_ratio: f64, lossy_reports: u32) {
+        let links = &mut self.sample.nodes[from - 1].links;
+        links.retain(|link| link.peer != peer);
+        links.push(LinkActivity { peer, connected: true, loss_ratio, lossy_reports, ..Default::default() });
     }
 
     /// Selects a volume that is attached on `h1` and has its replicas on `h1` to `h3`.
@@ -225,7 +233,7 @@ fn the_links_of_a_host_with_a_wrong_mtu_are_one_finding() {
 
     let mut evidence = healthy();
     evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web"));
-    evidence.link(3, 2).large_error = "timed out".into();
+    evidence.link(3, 2).large_packets_lost = true;
     assert_eq!(evidence.codes(), ["LINK_MTU_MISMATCH", "VOLUME_STALLED"]);
     assert_eq!(next(&evidence.verdict()), (Some("h3"), "ping -c 3 -M do -s 8972 10.0.0.2"));
     evidence.link(3, 2).address = "[fd00::2]:7420".into();
@@ -264,19 +272,88 @@ fn a_node_that_is_up_but_has_not_examined_itself_is_reported() {
 
 #[test]
 fn a_drive_is_slow_only_against_drives_with_comparable_load() {
-    let is_slow = |own: (f64, f64), others: (f64, f64), event_loop| {
+    let is_slow = |own: (f64, f64), others: (f64, f64)| {
         let mut evidence = healthy();
         (1..=4).for_each(|drive| evidence.set_writes(drive, others.0, others.1));
         evidence.set_writes(2, own.0, own.1);
-        evidence.result_of(2).event_loop_delay_seconds = event_loop;
         evidence.codes() == ["DRIVE_SLOW"]
     };
-    assert!(is_slow((100.0, 0.1), (100.0, 0.001), 0.0));
-    assert!(!is_slow((100.0, 0.2), (100.0, 0.15), 0.0), "evenly slow hard disks");
-    assert!(!is_slow((150.0, 0.2), (5.0, 0.008), 0.0), "one busy hard disk");
-    assert!(!is_slow((100.0, 0.015), (100.0, 0.0001), 0.0), "below the floor");
-    assert!(!is_slow((0.1, 0.5), (100.0, 0.001), 0.0), "a single outlier");
-    assert!(!is_slow((100.0, 0.1), (100.0, 0.001), 0.05), "a host without CPU time");
+    assert!(is_slow((100.0, 0.1), (100.0, 0.001)));
+    assert!(!is_slow((100.0, 0.2), (100.0, 0.15)), "evenly slow hard disks");
+    assert!(!is_slow((150.0, 0.2), (5.0, 0.008)), "one busy hard disk");
+    assert!(!is_slow((100.0, 0.015), (100.0, 0.0001)), "below the floor");
+}
+
+#[test]
+fn a_slow_drive_explains_the_replicas_that_were_dropped_from_it() {
+    let mut evidence = healthy();
+    (1..=4).for_each(|drive| evidence.set_writes(drive, 100.0, 0.001));
+    evidence.set_writes(2, 0.0, 0.1);
+    evidence.sample.drives[1].lasting.as_mut().unwrap().writes_have_stopped = true;
+    assert!(evidence.codes().is_empty());
+    evidence.add_check(Health::Warn, "VOLUME_DEGRADED", "1 volume degraded");
+    assert_eq!(evidence.codes(), ["DRIVE_SLOW", "VOLUME_DEGRADED"]);
+
+    evidence.set_writes(2, 100.0, 0.5);
+    evidence.sample.drives[1].lasting = None;
+    assert!(evidence.verdict().cause.starts_with("unknown"), "a single outlier can raise the mean");
+}
+
+#[test]
+fn an_overloaded_host_is_named_instead_of_its_hardware() {
+    let mut evidence = healthy();
+    evidence.sample.nodes.iter_mut().for_each(|node| node.cpu_wait_seconds = 0.0001);
+    evidence.sample.nodes[1].cpu_wait_seconds = 0.05;
+    evidence.result_of(2).drives[0].read_seconds = Some(0.3);
+    evidence.result_of(2).drives[0].error = "timed out".into();
+    evidence.link(2, 3).small_error = "timed out".into();
+    evidence.lose_packets(1, 2, 0.05, 5);
+    assert_eq!(evidence.codes(), ["HOST_OVERLOADED"]);
+
+    evidence.sample.nodes.iter_mut().for_each(|node| node.cpu_wait_seconds = 0.05);
+    assert!(evidence.codes().is_empty(), "all hosts are busy, and everything works");
+    evidence.mark_down(2);
+    assert_eq!(evidence.codes(), ["HOST_OVERLOADED", "NODE_DOWN", "VOLUME_DEGRADED"]);
+}
+
+#[test]
+fn a_timeout_alone_blames_no_link() {
+    let mut evidence = healthy();
+    evidence.link(1, 2).large_error = "timed out".into();
+    evidence.link(3, 4).small_error = "timed out".into();
+    evidence.link(3, 4).accepted = true;
+    let report = diagnose(&evidence);
+    assert!(report.ok && report.not_checked.len() == 2, "{report:?}");
+
+    evidence.sample.nodes[2].links.push(LinkActivity { peer: 4, connected: false, ..Default::default() });
+    assert_eq!(evidence.verdict().summary, "Connections fail between h3 and h4");
+    assert!(evidence.verdict().cause.starts_with("unknown"));
+}
+
+#[test]
+fn lasting_packet_loss_names_the_common_host_from_the_start_and_hides_no_outage() {
+    let mut evidence = healthy();
+    (1..=3).for_each(|node| evidence.lose_packets(node, 4, 0.05, 2));
+    assert!(evidence.codes().is_empty(), "one short outage looks like this");
+    evidence.lose_packets(1, 4, 0.05, 5);
+    assert_eq!(evidence.verdict().key, "LINK_LOSSY/h4");
+    (1..=3).for_each(|node| evidence.lose_packets(node, 4, 0.05, 5));
+    evidence.link(2, 4).small_error = "timed out".into();
+    assert_eq!(evidence.verdict().summary, "Packet loss between h4 and h1, h2, h3");
+    evidence.kill(2, REFUSED);
+    assert_eq!(evidence.codes(), ["NODE_DOWN", "VOLUME_DEGRADED", "LINK_LOSSY"]);
+}
+
+#[test]
+fn a_long_round_trip_is_a_fault_unless_the_host_is_in_another_zone() {
+    let mut evidence = healthy();
+    for peer in 1..=3 {
+        evidence.link(peer, 4).round_trip_seconds = Some(0.02);
+        evidence.link(4, peer).round_trip_seconds = Some(0.02);
+    }
+    assert_eq!(evidence.verdict().summary, "High network latency between h4 and h1, h2, h3");
+    evidence.sample.nodes[3].node.as_mut().unwrap().zone = "remote".into();
+    assert!(evidence.codes().is_empty());
 }
 
 #[test]
@@ -389,7 +466,7 @@ fn problems_off_a_volumes_path_are_not_its_verdict() {
     let report = diagnose(&evidence);
     assert_eq!((report.findings.len(), report.elsewhere.len(), report.ok), (0, 4, true));
 
-    evidence.link(1, 3).large_error = "timed out".into();
+    evidence.link(1, 3).large_packets_lost = true;
     evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web@monday"));
     assert_eq!(evidence.codes(), ["LINK_MTU_MISMATCH", "VOLUME_STALLED"]);
     evidence.parents = vec![Volume {

@@ -62,12 +62,9 @@ fn concerns(evidence: &Evidence, name: &str, scope: &Scope) -> bool {
 }
 
 fn round_trip(evidence: &Evidence, from: u32, to: u32) -> Option<f64> {
-    // TCP's smoothed figure includes the queues in the network, which the shortest test exchange avoids.
-    let sample =
-        evidence.sample.nodes.iter().find(|sample| sample.node.as_ref().is_some_and(|node| node.id == from));
-    let smoothed =
-        sample.and_then(|sample| sample.links.iter().find(|link| link.peer == to)?.round_trip_seconds);
-    smoothed.or_else(|| evidence.probe(from, to)?.round_trip_seconds)
+    // The figure of the replication links is a minimum over five minutes, so it hides a recent rise.
+    let tested = evidence.probe(from, to).and_then(|probe| probe.round_trip_seconds);
+    tested.or_else(|| evidence.traffic(from, to)?.round_trip_seconds)
 }
 
 fn replica(evidence: &Evidence, volume: &Volume, share: &DriveShare) -> PathDrive {
