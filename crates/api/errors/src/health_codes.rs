@@ -51,7 +51,7 @@ health_codes! {
     /// certificate has expired, the node can reach neither metad nor its peers. The node's log gives the reason,
     /// which is often a full or read-only `state_dir`.
     ///
-    /// `blockctl doctor` also uses this code for metads, users and API tokens. The last two are never renewed
+    /// This code is also used for metads, users and API tokens. The last two are never renewed
     /// automatically: run `blockctl user create --replace` or `blockctl token create --replace`.
     CERTIFICATE_EXPIRING "A certificate expires soon"
 
@@ -60,20 +60,20 @@ health_codes! {
     /// claim can be created or attached. Follow `docs/guides/kubernetes.md#replace-the-credential`.
     CLIENT_ADDRESSES_STALE "A client is about to lose the cluster"
 
-    /// A host's clock differs from that of most nodes by more than a minute. Correct it, for
-    /// example with NTP. If it is the leader's, policies neither create nor delete snapshots. Everything else
-    /// works normally. `blockctl doctor` reports any host whose clock is off by more than five seconds.
+    /// A host's clock differs from that of most nodes by more than five seconds. Correct it, for example with NTP.
+    /// If the leader's clock is off by more than a minute, policies neither create nor delete snapshots. Everything
+    /// else works normally.
     CLOCK_SKEW "A host's clock is wrong"
 
     /// At the growth rate of the last two weeks, the cluster is full within 14 days. Add drives or free space.
-    /// `blockctl df` shows the forecast. Only `blockctl doctor` reports this.
+    /// `blockctl df` shows the forecast.
     CLUSTER_FILLING_UP "Cluster will be full soon"
 
     /// Volumes cannot be created yet. Run `blockctl drive add PATH` on each storage node.
     CLUSTER_NO_DRIVES "Cluster has no drives"
 
     /// If the named node fails, the others lack the space to rebuild its replicas, and volumes stay degraded until
-    /// it returns. Add drives or free space. Only `blockctl doctor` reports this.
+    /// it returns. Add drives or free space.
     CLUSTER_NO_REBUILD_SPACE "Too little space to rebuild a node"
 
     /// The sizes of the volumes, multiplied by their copies, exceed `overcommit_percent` (default 400) of
@@ -155,7 +155,7 @@ health_codes! {
     /// retire it with `blockctl drive drain DRIVE`.
     DRIVE_SLOW "Drive is much slower than the others"
 
-    /// A test read of `blockctl doctor` has failed or timed out, although the drive still counts as up. The kernel
+    /// A test read has failed or timed out, although the drive still counts as up. The kernel
     /// log of its node usually gives the reason. blockd fails a drive that hangs after `drive_timeout_secs`.
     DRIVE_TEST_FAILED "Drive has failed a test read"
 
@@ -216,8 +216,7 @@ health_codes! {
     LINK_SLOW "High latency between two nodes"
 
     /// The backups of the metadata in a repository have their own key, which is lost with the metads. Run
-    /// `blockctl key export --metadata FILE`, and keep the file outside the cluster. Only `blockctl doctor`
-    /// reports this.
+    /// `blockctl key export --metadata FILE`, and keep the file outside the cluster.
     METADATA_KEY_NOT_EXPORTED "The metadata key exists only in the cluster"
 
     /// The metad is missing much of the Raft log. It catches up automatically. Until then, it does not
@@ -278,12 +277,12 @@ health_codes! {
     /// node will not return.
     NODE_MAINTENANCE "Node is in maintenance"
 
-    /// blockd keeps a table of the stored data and a block map for each drive in memory. `blockctl doctor` estimates
+    /// blockd keeps a table of the stored data and a block map for each drive in memory. The node estimates
     /// that they will take more than three quarters of the host's memory when the drives are full. The kernel may then
     /// kill blockd or a guest. Add memory, lower the setting `block_map`, or move a drive to another host.
     NODE_MEMORY_LOW "Node has too little memory for its drives"
 
-    /// `blockctl doctor` passes on a line from the node's `/healthz` page that no other finding covers, such as a
+    /// This is a line from the node's `/healthz` page that no other finding covers, such as a
     /// volume that waits to attach. The node's log has the details.
     NODE_PROBLEM "Node reports a problem"
 

@@ -12861,6 +12861,9 @@ pub struct HealthCheck {
     /// For `NODE_CHECK_FAILED`, the error of the first node.
     #[prost(message, optional, tag = "10")]
     pub error: ::core::option::Option<ErrorDetail>,
+    /// Whether the diagnosis has concluded this from measurements and tests.
+    #[prost(bool, tag = "550")]
+    pub derived: bool,
 }
 impl ::prost::Name for HealthCheck {
     const NAME: &'static str = "HealthCheck";

@@ -25,7 +25,7 @@ use web::monitor::Telemetry;
 pub struct Observer {
     pub(crate) telemetry: Mutex<Telemetry>,
     pub examinations: Examinations,
-    /// The tests that the leader has ordered by itself, while the cluster has a fault.
+    /// The tests that the leader has ordered by itself.
     pub(crate) tests: Mutex<Option<Tests>>,
     pub(crate) latest: Mutex<Option<Cached>>,
     /// Held while a sample is taken.

@@ -167,6 +167,10 @@ impl Issuer {
 
     pub async fn list_users(&self) -> Result<v1::Users, Status> {
         let roster = self.roster().await?;
+        Self::users_in(&roster)
+    }
+
+    pub fn users_in(roster: &Roster) -> Result<v1::Users, Status> {
         let newest = PublicKeyId(roster.newest()?.certificate.key_id());
         let users = roster.access.users().iter().map(|(name, user)| v1::User {
             name: name.clone(),

@@ -19,7 +19,7 @@ pub(super) fn register(routes: &mut Routes) {
     routes.unary(rpc::CheckApiToken, look_up_token);
 }
 
-fn convert((name, token): (&String, &ApiToken)) -> v1::ApiToken {
+pub fn convert((name, token): (&String, &ApiToken)) -> v1::ApiToken {
     let ApiToken { ref rights, created_ms, expires_ms, .. } = *token;
     let user = token.owner.clone().unwrap_or_default();
     v1::ApiToken {

@@ -1,7 +1,10 @@
 //! Builds the cluster's status and its samples on the leader.
 
+use crate::features::access::issuer::Issuer;
+use crate::features::access::settings;
 use crate::monitoring::{Cached, Observer, SHARED_FOR_MAX};
 use crate::rpc::members::Members;
+use admin::doctor::Evidence;
 use api::v1::{self, ClusterSample, ClusterStatus};
 use cluster::Inputs;
 use platform::{locked, wall_ms};
@@ -9,6 +12,7 @@ use schema::calls::Method;
 use schema::rpc;
 use std::time::{Duration, Instant};
 use tonic::Status;
+use web::login::site::Installed;
 use web::monitor::capacity::{self, Totals};
 
 /// All metads and clients share a sample for this long, unless the metadata changes.
@@ -32,21 +36,38 @@ impl Observer {
         }
         let nodes = read(members, rpc::ListNodes).await?.nodes;
         let drives = read(members, rpc::ListDrives).await?.drives;
-        self.diagnose(status, nodes, drives).await
+        let capacity = locked(&self.latest).as_ref().and_then(|cached| cached.sample.capacity.clone());
+        self.diagnose(members, status, nodes, drives, capacity).await
     }
 
     async fn diagnose(
         &self,
+        members: &Members,
         status: ClusterStatus,
         nodes: Vec<v1::Node>,
         drives: Vec<v1::Drive>,
+        capacity: Option<v1::CapacitySummary>,
     ) -> Result<ClusterStatus, Status> {
-        let tests = locked(&self.tests).as_ref().and_then(|tests| tests.if_current(&nodes));
-        let capacity = locked(&self.latest).as_ref().and_then(|cached| cached.sample.capacity.clone());
+        let repositories = read(members, rpc::ListRepositories).await?;
+        let (examinations, earlier) = locked(&self.tests)
+            .as_ref()
+            .map(|tests| (tests.if_current(&nodes), tests.earlier.clone()))
+            .unwrap_or_default();
+        let metads = status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect();
         let measured = locked(&self.telemetry).sample(nodes, drives, Instant::now());
-        let sample = ClusterSample { time_ms: wall_ms(), status: Some(status), capacity, ..measured };
+        let roster = members.driver.roster();
+        let evidence = Evidence {
+            sample: ClusterSample { time_ms: wall_ms(), status: Some(status), capacity, metads, ..measured },
+            examinations,
+            // This fails only while the cluster has no authority, which must not hide the status.
+            users: Issuer::users_in(&roster).unwrap_or_default().users,
+            tokens: roster.access.api_tokens().iter().map(settings::convert).collect(),
+            https_expires_ms: roster.access.site().certificate.as_ref().and_then(Installed::expiry_of),
+            repositories,
+            ..Evidence::default()
+        };
         // With thousands of problems, the rules would delay Raft on this runtime.
-        tokio::task::spawn_blocking(move || admin::doctor::status(sample, tests))
+        tokio::task::spawn_blocking(move || admin::doctor::status(evidence, &earlier))
             .await
             .map_err(crate::rpc::internal)
     }
@@ -96,7 +117,7 @@ impl Observer {
         Ok(sample)
     }
 
-    fn cached_sample(&self, is_usable: impl Fn(&Cached) -> bool) -> Option<ClusterSample> {
+    pub(super) fn cached_sample(&self, is_usable: impl Fn(&Cached) -> bool) -> Option<ClusterSample> {
         locked(&self.latest).as_ref().filter(|cached| is_usable(cached)).map(|cached| cached.sample.clone())
     }
 
@@ -140,11 +161,12 @@ impl Observer {
             pools = crate::features::hosts::pools::describe(&usage, views, &nodes, &drives);
         }
         let status = self.add_checks(members, status).await?;
-        let status = self.diagnose(status, nodes.clone(), drives.clone()).await?;
+        let capacity = Some(capacity::limit_to_pools(capacity::summarize(&nodes, &drives, totals), &pools));
+        let status = self.diagnose(members, status, nodes.clone(), drives.clone(), capacity.clone()).await?;
         let backups = self.backup_state(members).await?;
         let sample = ClusterSample {
             time_ms: wall_ms(),
-            capacity: Some(capacity::limit_to_pools(capacity::summarize(&nodes, &drives, totals), &pools)),
+            capacity,
             pools,
             metads: status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect(),
             status: Some(status),

@@ -24,6 +24,8 @@ pub type Orders = mpsc::Sender<Result<ExaminationOrder, Status>>;
 pub struct Tests {
     pub nodes: Vec<Node>,
     pub results: Vec<NodeExamination>,
+    /// The results of the previous examination.
+    pub earlier: Vec<NodeExamination>,
 }
 
 impl Tests {

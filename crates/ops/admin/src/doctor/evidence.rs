@@ -28,7 +28,7 @@ pub struct Evidence {
     pub now_ms: u64,
     /// Whether this is a development cluster, whose daemons are not run by systemd.
     pub is_dev: bool,
-    /// Whether the result is the cluster's status. That raises alerts, so it tolerates larger differences of the clocks.
+    /// Whether the result is the cluster's status. Its `examinations` may then be minutes old.
     pub is_status: bool,
     /// Why no leader has responded. If it is set, all fields from `sample` on are empty.
     pub leader_error: Option<Failure>,

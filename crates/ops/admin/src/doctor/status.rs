@@ -1,43 +1,65 @@
 //! The diagnosis in the cluster's status.
 //!
-//! The status raises alerts, so it has only the leader's checks and those findings that name a cause which no check
-//! can name: a broken link, a slow drive and a wrong clock. Forecasts and advice are left to `doctor`.
+//! The status follows from the same rules as `doctor`. It raises alerts and cannot wait for a test, so it uses the
+//! leader's last two examinations, and believes a bad result only if something confirms it.
 
 use super::evidence::{Evidence, Metad};
-use super::report::{Finding, Grade, Rank, Scope};
+use super::report::{Area, Finding, Grade, Scope};
 use super::rules;
-use api::v1::{ClusterSample, ClusterStatus, Health, HealthCheck, NodeExamination};
+use api::v1::{
+    ClusterSample, ClusterStatus, Health, HealthCheck, NodeExamination, NodeProblem, NodeProblemKind,
+    ProblemSubject,
+};
 use errors::health_codes;
+use proto::{DriveId, NodeId};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-/// Returns whether the sample shows a fault whose cause the nodes' tests may reveal.
+/// The pauses between examinations: during a fault, while a link may be slow, and otherwise.
+const DURING_FAULT: Duration = Duration::from_secs(5);
+const ON_HINT: Duration = Duration::from_secs(20);
+const ROUTINE: Duration = Duration::from_secs(300);
+
+/// Returns how long after the `latest` examination the nodes should test their links and drives again.
 #[must_use]
-pub fn needs_examination(sample: ClusterSample) -> bool {
-    is_suspicious(&Evidence { sample, ..Evidence::default() })
-}
-
-fn is_suspicious(evidence: &Evidence) -> bool {
-    const OUTAGES: [&str; 5] = [
+pub fn examination_interval(sample: ClusterSample, latest: Option<Vec<NodeExamination>>) -> Duration {
+    const FAULTS: [&str; 7] = [
         health_codes::NODE_DOWN,
         health_codes::NODE_FLAPPING,
         health_codes::DRIVE_DOWN,
+        health_codes::DRIVE_SLOW,
+        health_codes::DRIVE_TEST_FAILED,
         health_codes::VOLUME_STALLED,
         health_codes::VOLUME_DEGRADED,
     ];
-    let mut links = evidence.sample.nodes.iter().flat_map(|node| &node.links);
-    evidence.checks().iter().any(|check| OUTAGES.contains(&check.code.as_str()))
-        || links.any(|link| !link.connected)
-        || rules::has_slow_drive(evidence)
+    // Unconfirmed results count here, so that the next examination soon confirms or refutes them.
+    let evidence = complete(Evidence { sample, examinations: latest, ..Evidence::default() });
+    let is_fault = |one: &Finding| one.area() == Area::Links || FAULTS.contains(&one.code.as_str());
+    let links = || evidence.sample.nodes.iter().flat_map(|node| &node.links);
+    if evidence.sample.nodes.iter().any(|node| node.has_problems)
+        || links().any(|link| !link.connected)
+        || rules::apply(&evidence).findings.iter().any(is_fault)
+    {
+        DURING_FAULT
+    } else if links().any(|link| link.smoothed_round_trip_seconds >= rules::SLOW_LINK_SECONDS) {
+        ON_HINT
+    } else {
+        ROUTINE
+    }
 }
 
-/// Returns the sample's status with its `problems`, and with its `checks` and `health` made to match them.
+/// Returns the status in the leader's `evidence` with its `problems`, and with `checks` and `health` to match them.
 ///
-/// `examinations` are the nodes' latest tests. No node may have gone down since they began.
+/// No node may have gone down since the evidence's examination began. `earlier` is the examination before it.
 #[must_use]
-pub fn status(sample: ClusterSample, examinations: Option<Vec<NodeExamination>>) -> ClusterStatus {
-    let evidence = evidence(sample, examinations);
+pub fn status(evidence: Evidence, earlier: &[NodeExamination]) -> ClusterStatus {
+    let mut evidence = complete(evidence);
+    let mut examinations = evidence.examinations.take();
+    for latest in examinations.iter_mut().flatten() {
+        keep_confirmed(&evidence, latest, earlier);
+    }
+    evidence.examinations = examinations;
     let mut findings = rules::apply(&evidence).findings;
-    findings.retain(|finding| finding.check.is_some() || names_hidden_cause(&evidence, finding));
     rules::arrange(&evidence, &mut findings);
     let status = evidence.sample.status.unwrap_or_default();
     let checks = Vec::from_iter(findings.iter().map(short_form));
@@ -49,8 +71,10 @@ pub fn status(sample: ClusterSample, examinations: Option<Vec<NodeExamination>>)
     }
 }
 
-fn evidence(sample: ClusterSample, examinations: Option<Vec<NodeExamination>>) -> Evidence {
-    let mut evidence = Evidence { now_ms: sample.time_ms, is_status: true, sample, ..Evidence::default() };
+/// Adds the facts that `doctor` would ask the daemons for, and removes the tests that are outdated.
+fn complete(mut evidence: Evidence) -> Evidence {
+    evidence.now_ms = evidence.sample.time_ms;
+    evidence.is_status = true;
     if let Some(info) = evidence.leader().cloned() {
         // Only `blockctl dev` gives such a name to a metad on the loopback interface.
         evidence.is_dev =
@@ -61,7 +85,7 @@ fn evidence(sample: ClusterSample, examinations: Option<Vec<NodeExamination>>) -
             info.members.iter().map(|member| (member.address.clone(), reason.into())).collect();
         evidence.metads.insert(info.id, Metad { info, clock_offset_ms: 0, round_trip_ms: 0 });
     }
-    if let Some(mut all) = examinations.filter(|_| is_suspicious(&evidence)) {
+    if let Some(mut all) = evidence.examinations.take() {
         // A node that is up but took no part may have started since. The failed tests of its links then prove nothing.
         let down = evidence.nodes().filter(|node| !node.up).map(|node| node.id);
         let known = BTreeSet::from_iter(all.iter().map(|examination| examination.node).chain(down));
@@ -71,14 +95,49 @@ fn evidence(sample: ClusterSample, examinations: Option<Vec<NodeExamination>>) -
     evidence
 }
 
-fn names_hidden_cause(evidence: &Evidence, finding: &Finding) -> bool {
-    match (finding.code.as_str(), &finding.scope) {
-        // Only an examination tells a slow drive from an overloaded host.
-        (health_codes::DRIVE_SLOW, Scope::Drive(id)) => {
-            evidence.drive(*id).is_some_and(|(drive, _)| evidence.examination(drive.node).is_some())
+/// Removes the bad results that neither the `earlier` examination nor the cluster's state confirms.
+fn keep_confirmed(evidence: &Evidence, latest: &mut NodeExamination, earlier: &[NodeExamination]) {
+    let node = latest.node;
+    let none = NodeExamination::default();
+    let earlier = earlier.iter().find(|one| one.node == node).unwrap_or(&none);
+    let lower = |a: Option<f64>, b: Option<f64>| a.zip(b).map(|(a, b)| a.min(b));
+    let is_down = |id: u32| evidence.node(id).is_some_and(|node| !node.up);
+    for probe in &mut latest.links {
+        let before = earlier.links.iter().find(|one| one.peer == probe.peer);
+        let is_confirmed = before.is_some_and(|one| !one.small_error.is_empty() && !one.accepted)
+            || is_down(node)
+            || is_down(probe.peer)
+            || evidence.is_disconnected(node, probe.peer);
+        if !is_confirmed {
+            probe.small_error.clear();
         }
-        (health_codes::CLOCK_SKEW, _) => true,
-        _ => finding.rank == Rank::Network,
+        probe.round_trip_seconds =
+            lower(probe.round_trip_seconds, before.and_then(|one| one.round_trip_seconds));
+    }
+    for probe in &mut latest.drives {
+        let before = earlier.drives.iter().find(|one| one.drive == probe.drive);
+        if before.is_none_or(|one| one.error.is_empty()) {
+            probe.error.clear();
+        }
+        probe.read_seconds = lower(probe.read_seconds, before.and_then(|one| one.read_seconds));
+    }
+    let has_recovered = evidence.measured(node).is_some_and(|one| one.reporting && !one.has_problems);
+    latest.problems.retain(|problem| {
+        let is_same = |one: &NodeProblem| one.kind == problem.kind && one.subject == problem.subject;
+        let has_lasted = !has_recovered && earlier.problems.iter().any(is_same);
+        // The problem of a drive only adds the reason to a check of the leader.
+        has_lasted || is_down(node) || problem.kind() == NodeProblemKind::Drive
+    });
+}
+
+fn subject(scope: &Scope) -> Option<ProblemSubject> {
+    match scope {
+        Scope::AllVolumes | Scope::Cluster => None,
+        Scope::Node(id) | Scope::Links(id, _) => Some(ProblemSubject::of_node(NodeId(*id))),
+        Scope::Metad(id) => Some(ProblemSubject::of_metad(*id)),
+        Scope::Repository(name) => Some(ProblemSubject::of_repository(name)),
+        Scope::Drive(id) => Some(ProblemSubject::of_drive(DriveId(*id))),
+        Scope::Volume(name) => Some(ProblemSubject::of_volume(name)),
     }
 }
 
@@ -86,6 +145,8 @@ fn short_form(finding: &Finding) -> HealthCheck {
     let health = if finding.severity() == Grade::Error { Health::Err } else { Health::Warn };
     finding.check.clone().unwrap_or_else(|| HealthCheck {
         health: health.into(),
+        subject: subject(&finding.scope),
+        derived: true,
         ..HealthCheck::warning(&finding.code, finding.summary.clone(), &finding.remedy)
     })
 }

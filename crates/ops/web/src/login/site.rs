@@ -43,6 +43,13 @@ impl Installed {
         Ok(Installed { names, expires_ms: first.expires_ms(), resolver: config.cert_resolver.clone() })
     }
 
+    /// Returns when a stored certificate expires, in Unix milliseconds, without the cost of loading its key.
+    #[must_use]
+    pub fn expiry_of(stored: &HttpsCertificate) -> Option<u64> {
+        let first = CertificateDer::from_pem_slice(stored.chain_pem.as_bytes()).ok()?;
+        Some(Certificate::from_der(&first).ok()?.expires_ms())
+    }
+
     fn is_for(&self, host: &str) -> bool {
         let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}")).unwrap_or_default();
         self.names.iter().any(|name| name.eq_ignore_ascii_case(host) || name.eq_ignore_ascii_case(&wildcard))

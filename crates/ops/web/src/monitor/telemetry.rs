@@ -25,7 +25,8 @@ const CERTIFICATE_WARNING_MIN: Duration = Duration::from_secs(60);
 
 struct Received {
     at: Instant,
-    clock_offset_ms: i64,
+    /// The clock offsets that the latest reports suggest, newest first.
+    clock_offsets_ms: [i64; 3],
     /// Its `space` is moved to the next field.
     report: NodeReport,
     space: Option<Arc<SpaceReport>>,
@@ -52,12 +53,14 @@ impl Telemetry {
         now: Instant,
         wall_ms: u64,
     ) -> ReportResponse {
+        let offset_ms = report.wall_ms.wrapping_sub(wall_ms).cast_signed();
+        let earlier = self.nodes.get(&node).map_or([offset_ms; 3], |previous| previous.clock_offsets_ms);
+        let clock_offsets_ms = [offset_ms, earlier[0], earlier[1]];
         // After a gap, another leader may have received a change.
         let previous = self.nodes.remove(&node).filter(|previous| previous.is_current(now));
         let space = report.space.take().map(Arc::new).or_else(|| previous?.space);
-        let clock_offset_ms = report.wall_ms.wrapping_sub(wall_ms).cast_signed();
         let response = ReportResponse { needs_space: space.is_none(), ..ReportResponse::default() };
-        self.nodes.insert(node, Received { at: now, clock_offset_ms, report, space });
+        self.nodes.insert(node, Received { at: now, clock_offsets_ms, report, space });
         response
     }
 
@@ -128,7 +131,7 @@ impl Telemetry {
             self.nodes.get(&node.id).map(|last| last.report.metrics_address.clone()).unwrap_or_default();
         // An overload may be the reason why the node counts as down.
         let cpu_wait_seconds = self.current(node.id, now).map_or(0.0, |last| last.report.cpu_wait_seconds);
-        let Some(Received { report, clock_offset_ms, .. }) = self.current(node.id, now).filter(|_| node.up)
+        let Some(Received { report, clock_offsets_ms, .. }) = self.current(node.id, now).filter(|_| node.up)
         else {
             return NodeSample {
                 node: Some(node),
@@ -144,7 +147,8 @@ impl Telemetry {
                 report.volumes.iter().filter_map(|volume| volume.io.as_ref()).collect::<RateSum>().rates(),
             ),
             links: report.links.clone(),
-            clock_offset_ms: *clock_offset_ms,
+            // A report that was delayed looks like one from a clock that is behind.
+            clock_offset_ms: clock_offsets_ms.iter().copied().max().unwrap_or(0),
             certificate_expires_ms: report.certificate_expires_ms,
             metrics_address,
             cpu_cores: report.cpu_cores,
@@ -258,6 +262,17 @@ mod tests {
         let sample = at(8);
         assert_eq!(sample.io.unwrap().read_iops, 10.0);
         assert_eq!((sample.nodes[0].reporting, &*sample.nodes[0].metrics_address), (false, "a:1"));
+    }
+
+    #[test]
+    fn a_delayed_report_is_no_wrong_clock() {
+        let mut telemetry = Telemetry::default();
+        let now = Instant::now();
+        let offsets = [400, 9400, 9400, 9400].map(|wall_ms| {
+            telemetry.record(1, reading(0), now, wall_ms);
+            telemetry.sample(vec![node(1)], Vec::new(), now).nodes[0].clock_offset_ms
+        });
+        assert_eq!(offsets, [0, 0, 0, -9000]);
     }
 
     #[test]

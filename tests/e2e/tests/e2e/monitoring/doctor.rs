@@ -382,7 +382,7 @@ fn doctor_names_an_mtu_mismatch_and_a_one_way_partition() -> Result<()> {
             format!("table ip t {{ chain c {{ type filter hook {hook} priority 0; {rule} drop; }}; }}");
         remote.command().args(["nft", &table]).run()?;
         expect(&cluster, "", "LINK_ONE_WAY", &[problem])?;
-        // The rule against new connections leaves the existing ones intact, so the leader sees no fault.
+        // The rule against new connections leaves the existing ones intact, so only the leader's rare routine test finds it.
         if !rule.contains("syn") {
             status::expect(&cluster, problem, &["check the firewall"])?;
         }

@@ -119,9 +119,12 @@ fn check_doctor(cluster: &Cluster, admin: &Https, viewer: &Https) -> Result<()> 
         ensure!(served.strings("checks", "result")? == local.strings("checks", "result")?, "{served:#}");
         Ok(())
     })?;
-    // A viewer may not list the users.
-    let limited = post(viewer, "/doctor", json!({}))?.expect(200)?.json()?;
-    ensure!(!has_expiry(&limited) && !limited.list("not_checked")?.is_empty(), "{limited:#}");
+    // A viewer may not list the users, but gets the leader's conclusions.
+    eventually(120, || {
+        let limited = post(viewer, "/doctor", json!({}))?.expect(200)?.json()?;
+        ensure!(has_expiry(&limited) && !limited.list("not_checked")?.is_empty(), "{limited:#}");
+        Ok(())
+    })?;
     let path = post(admin, "/doctor", json!({"volume": "lab/db"}))?.expect(200)?.json()?;
     assert_eq!(path.strings("volume/replicas", "node")?, ["n1"]);
     refused(post(admin, "/doctor", json!({"volume": "nope"}))?, 404, "E1007")

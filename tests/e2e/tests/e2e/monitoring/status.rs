@@ -138,6 +138,7 @@ fn status_names_a_missing_repository_and_its_warnings_end_with_it() -> Result<()
     let cluster = cluster_with_data("16MiB")?;
     cluster.ctl("dev up --backup")?;
     cluster.command("repository add nas").arg(cluster.path("old")).run()?;
+    follow_advice(&cluster, &expect(&cluster, "has not been exported", &[])?, "")?;
     std::fs::rename(cluster.path("old"), cluster.path("new"))?;
     let status = expect(&cluster, "cannot use repository nas", &["--url URL"])?;
     let repair = &cluster.json("status")?["problems"][0]["repair"];

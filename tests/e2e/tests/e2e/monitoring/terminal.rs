@@ -114,6 +114,24 @@ fn set_up_webhook(cluster: &Cluster) -> Result<Receiver<Value>> {
     Ok(messages)
 }
 
+#[test]
+#[ignore = "part of the suite monitoring"]
+fn an_expiring_certificate_raises_an_alert_without_doctor() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    let (origin, messages) = listen()?;
+    cluster.ctl(&format!("alert set chat webhook {origin}{SECRET_PATH}"))?;
+    super::status::expect_healthy(&cluster)?;
+
+    cluster.ctl("user create k8s --role provisioner --ttl 2d --output old")?;
+    wait_until("the alert", TIMEOUT_SECS, || {
+        Ok(messages.try_iter().any(|message| message["text"].to_string().contains("user k8s")))
+    })?;
+    super::status::expect(&cluster, "user k8s expires", &["CERTIFICATE_EXPIRING"])?;
+    cluster.ctl("user create k8s --replace --output new --yes")?;
+    super::status::expect_healthy(&cluster)?;
+    cluster.destroy()
+}
+
 fn check_tokens(cluster: &Cluster) -> Result<()> {
     let secret = cluster.ctl("token create scraper")?;
     assert!(secret.lines().count() == 1 && api::pki::api_token_hash(&secret).is_some(), "{secret}");

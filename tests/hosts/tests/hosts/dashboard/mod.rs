@@ -164,6 +164,10 @@ fn schedule_backups(host: &Host, page: &Page) -> Result<()> {
     let list = "blockctl backup list --url /mnt/nas/blockd --key-file /root/key";
     host.sh(&format!("umask 077; echo {key} > /root/key; {list} | grep -w web"))?;
 
+    page.browser.visit("overview")?;
+    page.browser.wait_for("//li[.//code='METADATA_KEY_NOT_EXPORTED']")?;
+    host.sh("blockctl key export --metadata /root/metadata.key")?;
+
     page.browser.visit("schedules")?;
     page.press("Schedule snapshots")?;
     page.fill(&[("name", "hourly")])?;

@@ -10,6 +10,8 @@ use schema::roles::Role;
 
 /// How long before its expiry a credential causes a warning.
 const LEAD_MS: u64 = 30 * 86_400_000;
+/// A token with at most this lifetime is meant to expire.
+const TEMPORARY_MS: u64 = 86_400_000;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     let nodes = evidence.sample.nodes.iter().map(|node| node.certificate_expires_ms);
@@ -63,10 +65,15 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
     });
     // The lifetime is configurable, and only the leader knows it. A daemon that renews has two thirds of it left.
     let lead_ms = LEAD_MS.min(latest_ms.saturating_sub(evidence.now_ms) / 3);
-    for (id, metad) in &evidence.metads {
+    let asked =
+        evidence.metads.iter().map(|(id, one)| (id, &one.info.address, one.info.certificate_expires_ms));
+    let reported = evidence.sample.metads.iter().filter_map(|one| {
+        let metad = one.metad.as_ref().filter(|metad| one.up && !evidence.metads.contains_key(&metad.id))?;
+        Some((&metad.id, &metad.address, one.certificate_expires_ms))
+    });
+    for (id, address, expires_ms) in asked.chain(reported) {
         let name = evidence.metad_name(*id);
-        let expires_ms = metad.info.certificate_expires_ms;
-        let subject = format!("The certificate of metad {id} at {}", metad.info.address);
+        let subject = format!("The certificate of metad {id} at {address}");
         let severity = if expires_ms <= evidence.now_ms { Grade::Error } else { Grade::Warning };
         report.findings.extend(expiring(evidence, &subject, expires_ms, lead_ms).map(|finding| {
             finding
@@ -138,8 +145,11 @@ fn protect_guests(finding: Finding, user: &User) -> Finding {
 fn check_tokens(evidence: &Evidence, report: &mut Report) {
     for token in &evidence.tokens {
         let (name, Some(expires_ms)) = (&token.name, token.expires_ms) else { continue };
-        // A token that was meant to last an hour needs no warning from its first minute on.
         let lifetime_ms = expires_ms.saturating_sub(token.created_ms);
+        if lifetime_ms <= TEMPORARY_MS {
+            continue;
+        }
+        // A token that was meant to last a week needs no warning from its first day on.
         let lead_ms = LEAD_MS.min(lifetime_ms / 3);
         let user = if token.user.is_empty() { String::new() } else { format!(" --user {}", token.user) };
         // The API writes a role in a project as `admin:lab`.
@@ -186,6 +196,7 @@ fn check_metadata_key(evidence: &Evidence, report: &mut Report) {
                 .cause(
                     "only the metads have it, so these backups cannot be restored once the metads are lost",
                 )
+                .about(Rank::Advice, Scope::Cluster)
                 .remedy("export it, and keep the file outside the cluster")
                 .next("blockctl key export --metadata metadata.key");
         report.findings.push(finding);

@@ -71,7 +71,7 @@ fn sort_by_severity(findings: &mut [Finding]) {
     });
 }
 
-fn key(evidence: &Evidence, finding: &Finding) -> String {
+pub(super) fn key(evidence: &Evidence, finding: &Finding) -> String {
     let object = finding.object.clone().unwrap_or_else(|| match &finding.scope {
         Scope::AllVolumes | Scope::Cluster => String::new(),
         Scope::Node(node) | Scope::Links(node, _) => evidence.node_name(*node),

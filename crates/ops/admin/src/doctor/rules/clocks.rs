@@ -8,8 +8,6 @@ use std::collections::BTreeMap;
 
 /// The largest tolerated difference. NTP achieves milliseconds, but the measurement includes the delay of a message.
 const TOLERANCE_MS: u64 = 5000;
-/// The same for the status. Beyond this difference, the leader no longer trusts its own clock.
-const STATUS_TOLERANCE_MS: u64 = 60_000;
 
 #[derive(Clone, Copy)]
 struct Clock {
@@ -19,9 +17,8 @@ struct Clock {
 }
 
 impl Clock {
-    fn agrees_with(self, other: Clock, evidence: &Evidence) -> bool {
-        let tolerance_ms = if evidence.is_status { STATUS_TOLERANCE_MS } else { TOLERANCE_MS };
-        self.offset_ms.abs_diff(other.offset_ms) <= tolerance_ms + self.uncertainty_ms + other.uncertainty_ms
+    fn agrees_with(self, other: Clock) -> bool {
+        self.offset_ms.abs_diff(other.offset_ms) <= TOLERANCE_MS + self.uncertainty_ms + other.uncertainty_ms
     }
 }
 
@@ -51,7 +48,7 @@ fn describe(offset_ms: i64) -> String {
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     let clocks = clocks(evidence);
-    let votes = |clock: &Clock| clocks.values().filter(|other| clock.agrees_with(**other, evidence)).count();
+    let votes = |clock: &Clock| clocks.values().filter(|other| clock.agrees_with(**other)).count();
     let mut sorted: Vec<Clock> = clocks.values().copied().collect();
     sorted.sort_by_key(|clock| clock.offset_ms);
     // If a majority agrees, the median belongs to it.
@@ -81,7 +78,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         return report.findings.push(finding.next_on("each host", "timedatectl set-ntp true"));
     }
     let leader = evidence.leader().map(|leader| evidence.metad_name(leader.id));
-    for (name, clock) in clocks.iter().filter(|(_, clock)| !clock.agrees_with(reference, evidence)) {
+    for (name, clock) in clocks.iter().filter(|(_, clock)| !clock.agrees_with(reference)) {
         let offset = describe(clock.offset_ms.saturating_sub(reference.offset_ms));
         let role = text_if(leader.as_ref() == Some(name), " (the metad leader)");
         let finding = finding(format!("The clock of {name}{role} is {offset} the other hosts' clocks"))

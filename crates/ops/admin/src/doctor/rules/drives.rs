@@ -140,11 +140,6 @@ fn is_as_busy(other: Option<IoRates>, own: Option<IoRates>) -> bool {
         && other.bytes_per_second() * 2.0 + LITTLE_BYTES_PER_SECOND >= own.bytes_per_second()
 }
 
-/// Returns whether any drive is much slower than the others.
-pub fn has_slow_drive(evidence: &Evidence) -> bool {
-    evidence.drives().any(|(drive, sample)| slow(evidence, drive, sample).is_some())
-}
-
 fn slow(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> Option<Finding> {
     // The leader runs this for every status, so the usual case must not compare all pairs of drives.
     let own = high_latencies(evidence, drive, sample);

@@ -8,16 +8,10 @@ use proto::text::{approximate_duration, count};
 
 /// The age at which a request counts as stalled, as in `VOLUME_STALLED`.
 const STALLED_MS: u64 = 5000;
-/// The checks that the leader has derived with the same rules, from older tests.
-const DERIVED: [&str; 4] = [
-    health_codes::LINK_DOWN,
-    health_codes::LINK_MTU_MISMATCH,
-    health_codes::LINK_ONE_WAY,
-    health_codes::DRIVE_SLOW,
-];
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
-    let checks = evidence.checks().iter().filter(|check| !DERIVED.contains(&check.code.as_str()));
+    // The same rules derive the other checks again, from newer evidence.
+    let checks = evidence.checks().iter().filter(|check| !check.derived);
     report.findings.extend(checks.map(convert));
     report.refine(&[health_codes::KEYS_UNAVAILABLE, health_codes::KEYS_NOT_ON_ALL_METADS], |finding| {
         finding.next("blockctl key status")
@@ -48,6 +42,38 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             status.volumes
         );
         report.areas.insert(Area::Volumes, summary);
+    }
+}
+
+/// Adds the leader's conclusions if this caller could not get all the evidence for them, as a viewer cannot.
+pub fn inherit(evidence: &Evidence, report: &mut Report) {
+    let Some(status) = evidence.sample.status.as_ref().filter(|_| !evidence.gaps.is_empty()) else { return };
+    let known = Vec::from_iter(report.findings.iter().map(|finding| super::chain::key(evidence, finding)));
+    for (check, problem) in status.checks.iter().zip(&status.problems) {
+        if !check.derived || known.contains(&problem.key) {
+            continue;
+        }
+        let (rank, scope) = match (problem.area(), scope_of(check.subject.as_ref())) {
+            (Area::Links, Scope::Node(hub)) => {
+                let rank = if problem.severity() == Grade::Error { Rank::Network } else { Rank::Impairment };
+                // The status names only one end in a field.
+                (
+                    rank,
+                    Scope::Links(
+                        hub,
+                        evidence
+                            .nodes()
+                            .filter(|node| node.up && node.id != hub)
+                            .map(|node| node.id)
+                            .collect(),
+                    ),
+                )
+            }
+            (Area::Drives, scope) => (Rank::Drive, scope),
+            (_, scope) => (Rank::Independent, scope),
+        };
+        let object = problem.key.split_once('/').map_or("", |(_, object)| object);
+        report.findings.push(Finding::from(problem.clone()).about(rank, scope).object(object));
     }
 }
 
@@ -143,7 +169,8 @@ fn check_requests(evidence: &Evidence, report: &mut Report) {
         let summary = format!("A request to volume {} on {nodes} has been in flight for {age}", volume.name);
         let name = volume.name.split('@').next().unwrap_or_default();
         let scope = Scope::Volume(name.into());
-        if !report.has(health_codes::VOLUME_STALLED, &scope) {
+        // The heartbeats are newer than these reports, which would keep an error in the status after its end.
+        if !evidence.is_status && !report.has(health_codes::VOLUME_STALLED, &scope) {
             let finding = Finding::new(Area::Attachments, health_codes::VOLUME_STALLED, summary)
                 .error()
                 .about(Rank::Symptom, scope);
@@ -174,6 +201,10 @@ fn add_problem(evidence: &Evidence, report: &mut Report, node: u32, name: &str, 
             let is_same_drive = |known: &&mut Finding| known.rank == Rank::Drive && known.scope == subject;
             if let Some(known) = report.findings.iter_mut().find(is_same_drive) {
                 known.cause.clone_from(&problem.text);
+                return;
+            }
+            // The leader has a check for each drive that the cluster uses, so this one was removed or has recovered.
+            if evidence.is_status {
                 return;
             }
             (Area::Drives, subject)

@@ -22,7 +22,7 @@ use super::evidence::Evidence;
 use super::report::{Finding, Report};
 
 pub(super) use chain::arrange;
-pub(super) use drives::has_slow_drive;
+pub(super) use links::SLOW_LINK_SECONDS;
 
 /// Applies all rules.
 #[must_use]
@@ -44,6 +44,7 @@ pub(super) fn apply(evidence: &Evidence) -> Report {
         certificates::check,
         links::check,
         drives::check,
+        health::inherit,
         overload::check,
         volume::check,
     ];

@@ -26,7 +26,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             }
         },
     );
-    if evidence.examinations.is_none() {
+    // A node may have started since the leader's tests.
+    if evidence.is_status || evidence.examinations.is_none() {
         return;
     }
     for node in evidence.nodes().filter(|node| node.up && evidence.examination(node.id).is_none()) {

@@ -145,7 +145,17 @@ impl Evidence {
     }
 
     fn status(&self) -> ClusterStatus {
-        crate::doctor::status(self.sample.clone(), self.examinations.clone())
+        self.status_after(&[])
+    }
+
+    fn status_after(&self, earlier: &[NodeExamination]) -> ClusterStatus {
+        let of_leader = Evidence {
+            sample: ClusterSample { time_ms: NOW_MS, ..self.sample.clone() },
+            examinations: self.examinations.clone(),
+            users: self.users.clone(),
+            ..Evidence::default()
+        };
+        crate::doctor::status(of_leader, earlier)
     }
 
     /// Returns the keys of the status's problems. A consequence has a `+` before it.
@@ -542,7 +552,7 @@ fn a_lost_host_explains_its_metad_but_not_that_of_another_host() {
 fn the_status_names_a_partition_and_doctor_does_not_repeat_it() {
     let mut evidence = healthy();
     [1, 2, 4].into_iter().for_each(|peer| evidence.drop_packets(peer, 3));
-    assert!(evidence.chain().is_empty(), "the tests are older than a sample without a symptom");
+    assert!(evidence.chain().is_empty(), "nothing confirms the tests");
     evidence.mark_down(3);
     assert_eq!(evidence.chain(), ["LINK_ONE_WAY/h3", "+NODE_DOWN/h3", "+VOLUME_DEGRADED"]);
     evidence.sample.status = Some(evidence.status());
@@ -611,6 +621,52 @@ fn the_status_tolerates_a_hard_disk_among_ssds_and_a_small_clock_error() {
     evidence.sample.nodes[3].clock_offset_ms = 600_000;
     assert_eq!(evidence.chain(), ["DRIVE_SLOW/0000000000000002", "CLOCK_SKEW/h4"]);
     evidence.sample.drives[1].drive.as_mut().unwrap().media = Media::Hdd.into();
-    evidence.sample.nodes[3].clock_offset_ms = 20_000;
+    evidence.sample.nodes[3].clock_offset_ms = 4000;
     assert!(evidence.chain().is_empty());
+}
+
+#[test]
+fn the_status_has_the_early_warnings_of_doctor_and_a_viewer_inherits_them() {
+    let mut evidence = healthy();
+    assert!(evidence.chain().is_empty());
+    evidence.users = vec![User { name: "ann".into(), expires_ms: NOW_MS + DAY_MS, ..Default::default() }];
+    evidence.sample.capacity = Some(CapacitySummary { days_until_full: Some(3.0), ..Default::default() });
+    evidence.sample.nodes[3].clock_offset_ms = 20_000;
+    evidence.result_of(2).memory_needed_bytes = 7 << 30;
+    evidence.result_of(2).host_memory_bytes = 8 << 30;
+    evidence.lose_packets(1, 4, 0.05, 5);
+    let status = evidence.status();
+    assert_eq!((status.health(), status.problems.len()), (Health::Warn, 5));
+    evidence.sample.status = Some(status.clone());
+    assert_eq!(diagnose(&evidence).findings, status.problems);
+
+    evidence.users.clear();
+    evidence.examinations = None;
+    evidence.gaps.push("The caller may not list the users".into());
+    assert_eq!(diagnose(&evidence).findings, status.problems);
+}
+
+#[test]
+fn a_failed_test_is_soon_repeated_and_enters_the_status_if_it_fails_again() {
+    let interval = |evidence: &Evidence| {
+        crate::doctor::examination_interval(evidence.sample.clone(), evidence.examinations.clone()).as_secs()
+    };
+    let check = |code: &str, fail: fn(&mut Evidence)| {
+        let mut evidence = healthy();
+        let passed = evidence.examinations.clone().unwrap();
+        fail(&mut evidence);
+        let failed = evidence.examinations.clone().unwrap();
+        assert_eq!(interval(&evidence), 5, "{code}");
+        assert!(evidence.status_after(&passed).problems.is_empty(), "{code}");
+        assert_eq!(evidence.status_after(&failed).problems[0].code, code);
+        assert!(healthy().status_after(&failed).problems.is_empty(), "{code}");
+    };
+    assert_eq!(interval(&healthy()), 300);
+    check("LINK_ONE_WAY", |e| e.link(4, 2).small_error = "timed out".into());
+    check("DRIVE_TEST_FAILED", |e| e.result_of(3).drives[0].error = "timed out".into());
+    check("DRIVE_SLOW", |e| e.result_of(3).drives[0].read_seconds = Some(0.1));
+    check("NODE_PROBLEM", |e| {
+        e.sample.nodes[0].has_problems = true;
+        e.result_of(1).problems = vec![NodeProblem::new(NodeProblemKind::Volume, "db waits to attach")];
+    });
 }
