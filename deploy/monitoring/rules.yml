@@ -73,7 +73,7 @@ groups:
           max by (cluster, code) (max_over_time(blockd_cluster_health_checks{severity="warn",
             code!~"NODE_(DOWN|MAINTENANCE)|METAD_DOWN|VOLUME_(DEGRADED|SINGLE_COPY)",
             code!~"BACKUP_(DAMAGED|FAILED|OVERDUE|TASKS_STALLED)|DRILL_(FAILED|OVERDUE)|STANDBY_LAGGING|TIER_FULL",
-            code!~"CLUSTER_(FILLING_UP|NO_REBUILD_SPACE)",
+            code!~"CLUSTER_(FILLING_UP|NO_REBUILD_SPACE)|JOB_STALLED",
             code!~"DRIVE_(DOWN|FAILING|WEARING_OUT|MEDIA_ERRORS)|CLOCK_SKEW|POLICY_LATE|CERTIFICATE_EXPIRING"}[1m])) > 0
         for: 1h
         labels: {severity: warning}

@@ -177,6 +177,10 @@ health_codes! {
     /// CPU limit on blockd. If all hosts are equally busy, this is reported only as the cause of another problem.
     HOST_OVERLOADED "A host is short of CPU time"
 
+    /// A drain, move, flatten, shrink or recovery has made no progress for ten minutes. The message gives
+    /// the reason if it is known. The job continues by itself once that is resolved. `blockctl job cancel JOB` gives it up.
+    JOB_STALLED "A job makes no progress"
+
     /// The named metad could not unwrap the keys of encrypted volumes, so they could not be attached if it became
     /// the leader. Copy the key file, and any token or certificate that it names, to that host. No restart is
     /// needed. `blockctl key status` shows the state of each metad.

@@ -7,6 +7,7 @@
 mod backups;
 pub mod http;
 
+use crate::features::health::jobs::JobWatch;
 use crate::features::hosts::examinations::{Examinations, Tests};
 use crate::features::volumes::space::Space;
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
@@ -27,6 +28,7 @@ pub struct Observer {
     pub examinations: Examinations,
     /// The tests that the leader has ordered by itself.
     pub(crate) tests: Mutex<Option<Tests>>,
+    pub(crate) jobs: Mutex<JobWatch>,
     pub(crate) latest: Mutex<Option<Cached>>,
     /// Held while a sample is taken.
     pub(crate) sampling: tokio::sync::Mutex<()>,

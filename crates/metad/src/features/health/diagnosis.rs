@@ -22,6 +22,7 @@ pub async fn run(members: Members) {
         tokio::time::sleep(POLL_INTERVAL).await;
         if members.leadership.check().is_err() {
             *locked(&members.observer.tests) = None;
+            locked(&members.observer.jobs).observe(&[], Instant::now());
             examined_at = Instant::now();
         } else if let Some(nodes) = nodes_if_due(&members, examined_at).await {
             examine(&members, nodes).await;

@@ -1,6 +1,7 @@
 //! Takes the cluster's samples, and finds the causes of the problems in its status.
 
 pub mod diagnosis;
+pub mod jobs;
 mod sample;
 
 use crate::rpc::execute::ClusterRpc;

@@ -81,6 +81,7 @@ impl Observer {
         let backups = self.backup_checks(members).await?;
         let roster = members.driver.roster();
         let (mut checks, metads_survive) = members.health(wall_ms());
+        checks.extend(locked(&self.jobs).checks(Instant::now()));
         let names = roster.nodes.iter().map(|(id, (name, _))| (id.0, name.as_str()));
         checks.extend(locked(&self.telemetry).checks(
             names,
@@ -145,6 +146,7 @@ impl Observer {
         let nodes = read(members, rpc::ListNodes).await?.nodes;
         let drives = read(members, rpc::ListDrives).await?.drives;
         let jobs = read(members, rpc::ListJobs).await?.jobs;
+        locked(&self.jobs).observe(&jobs, Instant::now());
         let usage = self.space().usage(&members.driver).await?;
         let growth_per_day = *locked(&self.growth_per_day);
         let summary = members.driver.read(move |state| {
