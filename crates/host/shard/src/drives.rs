@@ -3,6 +3,9 @@
 //! The state machine tracks the state of each drive and refers to it by a handle that this table assigns.
 //! When a drive fails, its descriptor and claim are released so that it can be added again without a restart.
 //! Its entry remains until then, for status reports.
+//!
+//! The claim outlasts the drive's last write in the kernel, which could otherwise land on top of the next mount. The
+//! descriptor's lock does not suffice for that, because the device can return under another name.
 
 use super::discard::DiscardThread;
 use super::mailbox::Sender;
@@ -28,8 +31,11 @@ use store::layout::LayoutError;
 use store::{IoId, IoOp, IoResult};
 
 struct Entry {
-    /// The descriptor and the claim, or `None` after the drive has failed.
-    device: Option<(Fd, Option<Arc<Claim>>)>,
+    /// The descriptor, or `None` after the drive has failed.
+    device: Option<Fd>,
+    claim: Option<Arc<Claim>>,
+    /// The number of writes, flushes and discards that have not completed.
+    changes_in_flight: usize,
     /// The byte offset of the slice on the device.
     offset: u64,
     siblings: Option<Arc<Siblings>>,
@@ -52,6 +58,14 @@ struct Entry {
     counts: DriveCounts,
     completed: IoCounters,
     added: Time,
+}
+
+impl Entry {
+    fn release_if_drained(&mut self) {
+        if self.device.is_none() && self.changes_in_flight == 0 {
+            self.claim = None;
+        }
+    }
 }
 
 /// The drives of a shard, by handle.
@@ -90,7 +104,7 @@ impl Drives {
         on_mounted: MountCallback,
     ) -> DriveParams {
         let replaced = |entry: &Entry| entry.id == drive.id || (entry.drive == 0 && entry.path == drive.path);
-        self.all.retain(|_, entry| entry.device.is_some() || !replaced(entry));
+        self.all.retain(|_, entry| entry.device.is_some() || entry.claim.is_some() || !replaced(entry));
         let handle = self.next;
         self.next += 1;
         if let Some(siblings) = &drive.siblings {
@@ -131,7 +145,9 @@ impl Drives {
             ring.offload(fd);
         }
         let entry = Entry {
-            device: Some((fd, drive.claim)),
+            device: Some(fd),
+            claim: drive.claim,
+            changes_in_flight: 0,
             offset: drive.offset,
             siblings: drive.siblings,
             slices: drive.slices,
@@ -156,11 +172,12 @@ impl Drives {
     pub fn io(&mut self, ring: &mut Ring<Tag>, now: Time, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
         let tag = |kind, bytes| Tag::Drive { handle, io, kind, bytes, since: now };
         let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|entry| {
-            let fd = entry.device.as_ref()?.0;
+            let fd = entry.device?;
             Some((entry, fd))
         }) else {
             return Some(Event::Io { handle, io, result: IoResult::Failed(libc::EBADF) });
         };
+        let is_change = !matches!(op, IoOp::Read { .. });
         let counts = &mut entry.counts;
         match op {
             IoOp::Read { offset, blocks } => {
@@ -185,6 +202,7 @@ impl Drives {
                 ring.flush(fd, tag(Kind::Flush, 0));
             }
         }
+        entry.changes_in_flight += usize::from(is_change);
         entry.cache_watch.take_if(|watch| watch.is_enabled())?;
         tracing::warn!(path = %entry.path.display(), "the drive's volatile write cache has been enabled");
         Some(Event::CacheEnabled { handle })
@@ -194,6 +212,17 @@ impl Drives {
     pub fn record(&mut self, handle: u32, kind: Kind, latency: Span, bytes: Option<u64>) {
         if let Some(entry) = self.all.get_mut(&handle) {
             entry.completed.record(kind, latency, bytes);
+        }
+        if kind != Kind::Read {
+            self.change_ended(handle);
+        }
+    }
+
+    /// Notes that a write, a flush or a discard has completed or failed.
+    pub fn change_ended(&mut self, handle: u32) {
+        if let Some(entry) = self.all.get_mut(&handle) {
+            entry.changes_in_flight -= 1;
+            entry.release_if_drained();
         }
     }
 
@@ -244,10 +273,10 @@ impl Drives {
         entry.discards = None;
         entry.cache_watch = None;
         entry.on_grown = None;
-        if let Some((fd, claim)) = entry.device.take() {
+        if let Some(fd) = entry.device.take() {
             ring.close(fd);
-            drop(claim);
         }
+        entry.release_if_drained();
         if let Some(callback) = entry.on_mounted.take() {
             callback(Err(failure));
         }
@@ -306,5 +335,34 @@ impl Drives {
             }
         };
         self.all.iter().map(describe).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::claims::Claims;
+    use crate::device::{self, Access};
+    use crate::mailbox::Mailbox;
+
+    #[test]
+    fn failed_drive_stays_claimed_while_the_kernel_can_change_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("drive");
+        device::create_file(&path, 1 << 20, false).unwrap();
+        let claims = Claims::default();
+        let mut drive = device::open(&path, Access::ReadWrite, device::LOCK_WAIT).unwrap();
+        drive.claim = Some(Arc::new(claims.claim(&path).unwrap()));
+        let (mailbox, _wake) = Mailbox::new().unwrap();
+        let mut ring = Ring::new().unwrap();
+        let mut drives = Drives::default();
+        let handle =
+            drives.add(&mut ring, Time::ZERO, mailbox.sender(), drive, MountId(1), Box::new(|_| {})).handle;
+
+        drives.io(&mut ring, Time::ZERO, handle, IoId(1), IoOp::Flush);
+        drives.failed(&mut ring, handle, Failure::Hung { seconds: 60 });
+        assert!(claims.claim(&path).is_err());
+        drives.record(handle, Kind::Flush, Span(0), None);
+        assert!(claims.claim(&path).is_ok());
     }
 }

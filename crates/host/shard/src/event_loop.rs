@@ -480,7 +480,10 @@ impl<C: StateMachine> Shard<C> {
             ToShard::SliceFailed { handle, failure } => {
                 self.deliver(now, Event::StopDrive { handle, failure })
             }
-            ToShard::Discarded { handle, io, result } => self.deliver(now, Event::Io { handle, io, result }),
+            ToShard::Discarded { handle, io, result } => {
+                self.drives.change_ended(handle);
+                self.deliver(now, Event::Io { handle, io, result });
+            }
             ToShard::Cache { settings, redis } => {
                 self.shared_cache.replace(redis);
                 self.deliver(now, Event::CacheSettings(settings));
