@@ -56,6 +56,11 @@ impl Session {
                 cx.peers[attempt.source_drive(cx)].node == node && attempt.source_process != process
             });
         }
+        // A source that has failed and been mounted again may have lost writes too, although its process is the same.
+        self.abort_attempts(|cx, attempt| {
+            let source = &cx.peers[attempt.source_drive(cx)];
+            source.node == node && source.in_doubt
+        });
         if report_outdated && self.cx.is_recovering() {
             self.restart_recovery();
         }
