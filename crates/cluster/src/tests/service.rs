@@ -660,6 +660,24 @@ fn deleting_a_volume_erases_its_replicas() {
 }
 
 #[test]
+fn a_failed_drive_stays_out_until_it_has_served_again() {
+    let (mut fleet, _) = Fleet::with_volume(4, 16);
+    let is_out = |fleet: &Fleet| fleet.service.core.conditions(&fleet.state).out.contains(&drive(2));
+    fleet.node_mut(2).failed = true;
+    fleet.until("down", 2, |fleet| fleet.state.drive_down(drive(2)));
+    fleet.node_mut(2).drives_missing = true;
+    fleet.run(Span::secs(5));
+    assert!(is_out(&fleet), "the rebuild continues although the heartbeats omit the drive");
+
+    fleet.node_mut(2).failed = false;
+    fleet.node_mut(2).drives_missing = false;
+    fleet.until("up", 2, |fleet| !fleet.state.drive_down(drive(2)));
+    fleet.node_mut(2).drives_missing = true;
+    fleet.until("down", 10, |fleet| fleet.state.drive_down(drive(2)));
+    assert!(!is_out(&fleet), "a later slow mount is no failure");
+}
+
+#[test]
 fn replicas_of_a_failed_drive_are_rebuilt_without_delay() {
     let (mut fleet, branch) = Fleet::with_volume(4, 1000);
     assert!(fleet.replicas_on_node(branch, 2) > 0);

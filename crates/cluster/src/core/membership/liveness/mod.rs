@@ -57,6 +57,8 @@ pub(crate) struct Liveness {
     stable_since: BTreeMap<NodeId, Time>,
     /// Since when each drive has not been serving although its node is alive.
     unserved_since: BTreeMap<DriveId, Time>,
+    /// The drives that were reported as failed and have not served since.
+    failed: BTreeSet<DriveId>,
     /// Since when the state and a node's heartbeats have disagreed on whether a session exists.
     absent_since: BTreeMap<(BranchId, Epoch), Time>,
     /// When this leader received its first heartbeat.
@@ -94,6 +96,12 @@ impl Liveness {
         self.heartbeats
             .iter()
             .any(|(n, h)| *n != node && now.since(h.at) < period && h.reaches.contains(&node))
+    }
+
+    /// Returns whether the drive has failed and has not served since. The heartbeats stop showing the failure when a
+    /// retry has mounted the drive, and when blockd restarts.
+    pub(crate) fn has_failed(&self, node: NodeId, drive: DriveId) -> bool {
+        self.failed.contains(&drive) || self.drive(node, drive).is_some_and(|status| status.failed)
     }
 
     /// Returns the capacity and used bytes of a drive, as last reported.
@@ -290,6 +298,7 @@ impl Core {
             let expected_changes = drive.changes;
             if serves {
                 self.liveness.unserved_since.remove(&id);
+                self.liveness.failed.remove(&id);
                 if drive.down.is_some() && !drive.rolled_back {
                     self.propose_internal(
                         ProposalKey::Drive(id),
@@ -297,6 +306,9 @@ impl Core {
                     );
                 }
                 continue;
+            }
+            if failed {
+                self.liveness.failed.insert(id);
             }
             let since = *self.liveness.unserved_since.entry(id).or_insert(now);
             if drive.down.is_none() && (failed || now.since(since) >= period) {

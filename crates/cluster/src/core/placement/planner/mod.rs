@@ -281,10 +281,9 @@ impl Core {
             let expired =
                 |since: u64| !state.in_maintenance(d.node) && self.seconds_until_out(state, since) == 0;
             let emptied = d.retired || d.rolled_back || node.is_none_or(|n| n.drain);
-            // A drive that its node reports as failed is closed and will not return by itself, so it is out
-            // immediately. That includes those of its slices that were never mounted.
-            let failed =
-                || state.slices_of(*id).any(|id| self.liveness.drive(d.node, id).is_some_and(|s| s.failed));
+            // A drive that its node reports as failed is out immediately, because its retries may never
+            // succeed. That includes those of its slices that were never mounted.
+            let failed = || state.slices_of(*id).any(|id| self.liveness.has_failed(d.node, id));
             let lost = (d.down.is_some() && (failed() || expired(d.down_uptime_ms)))
                 || node.is_some_and(|n| n.down.is_some() && expired(n.down_uptime_ms));
             emptied || (lost && !mass_failure)
