@@ -46,6 +46,7 @@ counted! {
         CommandLate = "command applied late",
         DiskSlow = "drive slow",
         DiskError = "drive I/O error",
+        PassingDiskError = "drive I/O error that passes",
         BitFlip = "bits flipped in the data zone",
         LostWrite = "write lost by the drive",
         Misdirected = "write misdirected by the drive",

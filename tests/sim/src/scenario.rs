@@ -197,6 +197,7 @@ const COMMON_FAULTS: &[Fault] = &[
     Fault::CommandLate,
     Fault::DiskSlow,
     Fault::DiskError,
+    Fault::PassingDiskError,
     Fault::BitFlip,
     Fault::LostWrite,
     Fault::Misdirected,

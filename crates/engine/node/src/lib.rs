@@ -36,6 +36,7 @@
 //! | `read_cache` | blocks of sealed views that were read from other nodes |
 //! | `metad` | requests to metad, and heartbeats |
 //! | `combiner` | merging the heartbeats and measurements of several shards |
+//! | `drive_retries` | deciding, for all shards, when a failed drive is mounted again |
 //! | `balancer`, `mail` | deciding which shard runs a session, and the messages between the shards |
 //! | `outbox` | the queues for effects and for work between the parts |
 //!
@@ -48,6 +49,7 @@ mod attachment;
 mod balancer;
 mod combiner;
 mod deadline;
+mod drive_retries;
 pub mod event;
 mod ids;
 mod mail;
@@ -62,6 +64,7 @@ mod token;
 
 pub use balancer::LOAD_INTERVAL;
 pub use combiner::{Combined, Combiner};
+pub use drive_retries::{DriveRetries, RETRIES_MAX, RetryRecord, RetryStatus};
 pub use event::{CacheSettings, Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, ResumePoint};
 pub use mail::Mail;
 pub use node::Node;

@@ -25,6 +25,14 @@ const LARGE_WRITE_BLOCKS: u64 = (EXTENT / BLOCK) as u64;
 /// The longest stall, in microseconds.
 const STALL_MAX_US: u64 = 300_000;
 
+/// A drive's first handle in a process is its index. Each retry adds this to it.
+pub const HANDLE_STRIDE: u32 = 10;
+
+/// Returns the index of the drive that was mounted under `handle`.
+pub fn disk_index(handle: u32) -> usize {
+    (handle % HANDLE_STRIDE) as usize
+}
+
 /// A corrupted block of a replica, with its correct and its corrupt contents.
 #[derive(Debug)]
 pub struct CorruptBlock {
@@ -57,8 +65,12 @@ pub struct Disk {
     /// Each write of an extent or more that starts before this time takes a second longer.
     pub large_writes_stall_until: Time,
     pub mount_id: MountId,
+    /// The handle of the latest mount.
+    pub handle: u32,
     /// All I/O fails until the process restarts.
     pub failing: bool,
+    /// A retry ends `failing` too, so no operator comes to repair the drive.
+    pub fault_passes: bool,
     /// The store reported a failure, so unflushed data is lost. The I/O layer remembers this until the drive
     /// is mounted again.
     pub failed: bool,
@@ -87,7 +99,9 @@ impl Disk {
             reads_from: Time::ZERO,
             large_writes_stall_until: Time::ZERO,
             mount_id: MountId(0),
+            handle: 0,
             failing: false,
+            fault_passes: false,
             failed: false,
             corrupt_blocks: vec![],
             write_fault: None,

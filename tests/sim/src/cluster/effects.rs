@@ -1,6 +1,7 @@
 //! The simulated I/O layer. It performs a node's effects in place of the kernel, the network and the metad
 //! client, and implements process crashes and power loss.
 
+use crate::cluster::disk::disk_index;
 use crate::cluster::host::Input;
 use crate::cluster::net::{Endpoint, HostIndex, index_of, node_of};
 use crate::cluster::shards;
@@ -20,7 +21,7 @@ impl World {
             format!("n{} -> {}", host + 1, describe::effect(&effect))
         });
         if let Effect::Io { handle, io, op } = &effect {
-            self.select_write_fault(host, *handle as usize, *io, op);
+            self.select_write_fault(host, disk_index(*handle), *io, op);
         }
         self.check_load(host, &effect);
         self.count_effect(&effect);
@@ -29,7 +30,7 @@ impl World {
         let run_id = machine.run_id;
         match effect {
             Effect::Io { handle, io, op } => {
-                let disk = handle as usize;
+                let disk = disk_index(handle);
                 let at = machine.disks[disk].submit(now, io, op, &mut machine.rng);
                 self.queue.push(at, Scheduled::Io { host, run_id, disk, io });
             }
@@ -61,9 +62,9 @@ impl World {
             Effect::Complete { export, ticket, result } => {
                 self.completed(host, run_id, export, ticket, &result)
             }
-            Effect::DriveMounted { handle, drive } => self.drive_opened(host, handle as usize, drive),
-            Effect::DriveFailed { handle, failure } => self.drive_failed(host, handle as usize, &failure),
-            Effect::DriveGrown { handle, result } => self.drive_grown(host, handle as usize, result),
+            Effect::DriveMounted { handle, drive } => self.drive_opened(host, disk_index(handle), drive),
+            Effect::DriveFailed { handle, failure } => self.drive_failed(host, disk_index(handle), &failure),
+            Effect::DriveGrown { handle, result } => self.drive_grown(host, disk_index(handle), result),
             Effect::Stopped => self.process_exited(host),
             Effect::Notice(node::event::Notice::Volume { branch, notice: Reconciled { .. }, .. }) => {
                 self.check_reconciled_flushed(branch, host);

@@ -4,7 +4,7 @@ use crate::cluster::disk::Disk;
 use crate::cluster::net::HostIndex;
 use crate::cluster::shards::Shards;
 use crate::rng::Rng;
-use node::{Event, LinkId, Node};
+use node::{DriveRetries, Event, LinkId, Node};
 use proto::{NodeId, Time};
 use std::collections::VecDeque;
 
@@ -40,6 +40,8 @@ pub struct Host {
     pub boot: [u8; 16],
     pub clock: Clock,
     pub disks: Vec<Disk>,
+    /// It runs on the simulator's clock. Only its records outlive the process.
+    pub retries: DriveRetries,
     /// The process is stopped, as by `SIGSTOP`. Its inputs accumulate in `inbox`.
     pub stopped: bool,
     pub inbox: VecDeque<Input>,

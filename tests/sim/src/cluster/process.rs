@@ -1,19 +1,25 @@
-//! Starts blockd processes, hands them their drives, and handles drive mounts and failures.
+//! Starts blockd processes, hands them their drives, and handles drive mounts, failures and retries.
 
+use crate::cluster::disk::HANDLE_STRIDE;
 use crate::cluster::host::{Clock, Input, Interruption};
 use crate::cluster::net::HostIndex;
 use crate::cluster::shards::Shards;
 use crate::counts::Property;
+use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World, boot_id};
 use node::event::DriveParams;
-use node::{Event, NodeParams};
-use proto::{DriveId, MountId, ProcessNumber, ShardId, Span};
+use node::{DriveRetries, Event, NodeParams, RetryStatus};
+use proto::{DriveId, MountId, ProcessNumber, ShardId, Span, Time};
 use store::event::{DeviceSettings, Failure};
 
 /// The probability, per mille, that the first process after a power loss is killed soon after it starts.
 const EARLY_CRASH_PERMILLE: u64 = 250;
 /// The daemon's default. No simulated drive is that slow, so a timeout counts as a spurious failure.
 const IO_TIMEOUT: Span = Span::secs(60);
+/// The probability, per mille, that a passing fault of a drive continues during a retry.
+const RETRY_FAILS_PERMILLE: u64 = 200;
+/// The operator waits for this many retries of a drive. The delays of later ones would outlast the run.
+const RETRIES_AWAITED: u8 = 3;
 
 impl World {
     /// Starts blockd on a host, after booting the machine if it has no power.
@@ -37,39 +43,16 @@ impl World {
         self.slow_down_mounts(host);
         let machine = &mut self.hosts[host];
         let run_id = machine.run_id;
-        let mut drives = vec![];
-        let mut reset = vec![];
-        for (i, d) in machine.disks.iter_mut().enumerate() {
-            if std::mem::take(&mut d.failing) && d.failed {
-                // The drive was reset and lost its cache, although the machine kept running.
-                let mut rng = machine.rng.fork();
-                d.medium.honor_flushes();
-                d.medium.power_loss(&mut |n| rng.below(n));
-                reset.push(i);
+        machine.retries = DriveRetries::new(now, machine.retries.records());
+        for (handle, disk) in (0..).zip(&mut machine.disks) {
+            disk.handle = handle;
+            if disk.failing && !disk.fault_passes {
+                // The operator has repaired the drive.
+                machine.retries.on_added(disk.id);
             }
-            d.write_fault = None;
-            d.mount_id = MountId(machine.rng.next());
-            drives.push(DriveParams {
-                handle: u32::try_from(i).expect("the drive index is small"),
-                size: d.medium.size(),
-                volatile_cache: d.medium.is_volatile(),
-                path: format!("/dev/sim{i}"),
-                mount_id: d.mount_id,
-                previously_failed: d.failed,
-                disk_sequence: 0,
-                slices: 1,
-                settings: DeviceSettings {
-                    io_timeout: IO_TIMEOUT,
-                    discard: self.scenario.discard,
-                    fua: true,
-                    // The checker expects a drive without a cache to be trusted after a power loss.
-                    power_loss_protected: !d.medium.is_volatile(),
-                },
-            });
         }
-        let mut lost = self.metad.drives_of(self.hosts[host].id);
-        lost.retain(|d| reset.contains(&self.disk_of(*d)));
-        self.cache_lost(&lost);
+        let count = machine.disks.len();
+        let drives = Vec::from_iter((0..count).map(|disk| self.prepare_mount(host, disk)));
         self.trace.step(now, 6, host as u64, || format!("n{}: process started", host + 1));
         self.metad_connected(host, run_id);
         self.configure_cache(host);
@@ -87,6 +70,43 @@ impl World {
                 self.schedule(after, Scheduled::Input { host, run_id, input: add });
             }
         }
+    }
+
+    /// Ends a drive's fault, and returns the parameters of its next mount.
+    fn prepare_mount(&mut self, host: HostIndex, disk: usize) -> DriveParams {
+        let machine = &mut self.hosts[host];
+        let d = &mut machine.disks[disk];
+        let was_reset = std::mem::take(&mut d.failing) && d.failed;
+        if was_reset {
+            // The drive has lost its cache, although the machine kept running.
+            let mut rng = machine.rng.fork();
+            d.medium.honor_flushes();
+            d.medium.power_loss(&mut |n| rng.below(n));
+        }
+        d.write_fault = None;
+        d.mount_id = MountId(machine.rng.next());
+        let params = DriveParams {
+            handle: d.handle,
+            size: d.medium.size(),
+            volatile_cache: d.medium.is_volatile(),
+            path: format!("/dev/sim{disk}"),
+            mount_id: d.mount_id,
+            previously_failed: d.failed,
+            disk_sequence: 0,
+            slices: 1,
+            settings: DeviceSettings {
+                io_timeout: IO_TIMEOUT,
+                discard: self.scenario.discard,
+                fua: true,
+                // The checker expects a drive without a cache to be trusted after a power loss.
+                power_loss_protected: !d.medium.is_volatile(),
+            },
+        };
+        if was_reset {
+            let drive = d.id;
+            self.cache_lost(&[drive]);
+        }
+        params
     }
 
     /// Stalls the first reads of a new process, so that its drives finish their mounts one by one while it serves.
@@ -140,11 +160,69 @@ impl World {
                 format!("n{}: drive {disk} failed without an injected fault: {failure}", host + 1),
             );
         }
-        let d = &mut self.hosts[host].disks[disk];
+        let machine = &mut self.hosts[host];
+        let d = &mut machine.disks[disk];
         d.failed = true;
+        machine.retries.on_failed(self.now, d.id, failure);
+        d.fault_passes &= match machine.retries.status(d.id) {
+            Some(RetryStatus::Pending(retry)) => retry <= RETRIES_AWAITED,
+            // No operator makes up for a missing retry after an I/O error, so that LIVE notices it.
+            _ => failure.is_device_fault(),
+        };
+        let fault_passes = d.fault_passes;
+        self.schedule_retries(host);
+        if fault_passes {
+            return;
+        }
         // The operator repairs the drive and restarts the process.
         let run_id = self.hosts[host].run_id;
         let after = Span::millis(self.rng.within(500, 8000));
-        self.schedule_step(after, crate::faults::FaultStep::RepairDrive { host, run_id });
+        self.schedule_step(after, FaultStep::RepairDrive { host, run_id });
+    }
+
+    fn schedule_retries(&mut self, host: HostIndex) {
+        let run_id = self.hosts[host].run_id;
+        let at = self.hosts[host].retries.next_wake();
+        if at != Time::NEVER {
+            self.schedule_step(at.since(self.now), FaultStep::RetryDrives { host, run_id });
+        }
+    }
+
+    /// Performs the retries that are due, as the daemon's control thread does.
+    pub fn retry_drives(&mut self, host: HostIndex, run_id: u64) {
+        let machine = &mut self.hosts[host];
+        if machine.run_id != run_id {
+            return;
+        }
+        if machine.stopped {
+            return self.schedule_step(Span::millis(100), FaultStep::RetryDrives { host, run_id });
+        }
+        let disks = &machine.disks;
+        let is_busy = |drive: DriveId| disks.iter().any(|d| d.id == drive && !d.medium.is_idle());
+        for drive in machine.retries.poll(self.now, is_busy) {
+            let disk = self.disk_of(drive);
+            // A search cannot read the superblock of a drive whose fault lasts.
+            if self.hosts[host].disks[disk].fault_passes {
+                self.mount_again(host, disk);
+            }
+            self.hosts[host].retries.on_search_ended(self.now, drive);
+        }
+        self.schedule_retries(host);
+    }
+
+    fn mount_again(&mut self, host: HostIndex, disk: usize) {
+        let machine = &mut self.hosts[host];
+        let run_id = machine.run_id;
+        let d = &mut machine.disks[disk];
+        if !d.medium.is_idle() {
+            return self
+                .fail("WAL", format!("n{}: drive {disk} is mounted with old I/O in flight", host + 1));
+        }
+        d.handle += HANDLE_STRIDE;
+        machine.retries.on_mounting(self.now, d.id);
+        let params = self.prepare_mount(host, disk);
+        self.hosts[host].disks[disk].failing =
+            self.phase == Phase::Faults && self.rng.permille(RETRY_FAILS_PERMILLE);
+        self.input(host, run_id, Input::Event(Event::AddDrive(params)));
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! The simulator has no CPU load. Instead, guests' requests move their sessions between the shards at random.
 
+use crate::cluster::disk::disk_index;
 use crate::rng::Rng;
 use node::{Combined, Combiner, Effect, Event, ExportError, LinkId, Mail, Node, NodeParams};
 use proto::{BranchId, ExportId, Map, ShardId, Span, Time};
@@ -119,7 +120,7 @@ impl Shards {
             | Event::Io { handle, .. }
             | Event::StopDrive { handle, .. }
             | Event::GrowDrive { handle, .. }
-            | Event::CacheEnabled { handle } => self.pick(u64::from(*handle)),
+            | Event::CacheEnabled { handle } => self.pick(disk_index(*handle) as u64),
             Event::Accepted { link, .. } | Event::Dialled { link } | Event::LinkClosed { link } => {
                 let (shard, own) = split(*link);
                 *link = own;

@@ -92,6 +92,23 @@ impl Plan {
             Bug::TrustFailedDrive => warm(&[NoFlushes, Extents(16)])
                 .then(&[CutOffMetad(Guest, 500), FailDrive(Peer), Wait(300, 400)])
                 .then(&[Kill(Peer, 50), Kill(Guest, 50), SETTLE]),
+            Bug::TrustRetriedDrive => warm(&[NoFlushes, Extents(16)])
+                .then(&[CutOffMetad(Guest, 1600), FailDriveBriefly(Peer), Wait(1400, 1500)])
+                .then(&[Kill(Guest, 50), SETTLE]),
+            // A write fails while a flush hangs for longer than the delay of the retry.
+            Bug::RetryWithIoInFlight => warm(&[Flushes, Busy, Extents(16)]).then(&[
+                StallFlushes(Peer, 1800),
+                Wait(0, 30),
+                FailDriveBriefly(Peer),
+                Wait(2500, 2500),
+            ]),
+            // Only the absent replicas have kept the unflushed writes, so the guest must wait for them.
+            Bug::DoubtIsWitness => warm(&[NoFlushes]).then(&[
+                FailDriveBriefly(Guest),
+                Kill(Others, 6000),
+                Wait(6000, 6000),
+                SETTLE,
+            ]),
             Bug::DoubtRaisesWatermark => warm(&[Extents(16)])
                 .then(&[LoseLeader(6000), PowerLoss(Peer, 100), Until(SwitchReached)])
                 .then(&[Wait(1500, 2000), PowerLoss(Guest, 100), SETTLE]),

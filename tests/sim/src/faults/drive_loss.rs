@@ -150,8 +150,9 @@ impl World {
 
     /// Returns whether the mount has refused a drive. Peers in doubt then wait until it is replaced.
     fn is_unusable(&self, host: HostIndex, disk: usize) -> bool {
+        let handle = self.hosts[host].disks[disk].handle;
         let mut views = self.hosts[host].shards().iter().flat_map(|node| node.drive_views());
-        views.any(|view| view.handle as usize == disk && matches!(view.state, node::DriveState::Failed(_)))
+        views.any(|view| view.handle == handle && matches!(view.state, node::DriveState::Failed(_)))
     }
 
     /// Replaces a drive with an empty one and restarts the process so that it finds the new drive.

@@ -81,7 +81,8 @@ impl World {
             | Fault::PowerLoss
             | Fault::Stop
             | Fault::StopBetweenEffects
-            | Fault::DiskError => self.fault_of_host(kind, host),
+            | Fault::DiskError
+            | Fault::PassingDiskError => self.fault_of_host(kind, host),
             Fault::PowerLossAll => self.power_loss_of_all(),
             Fault::MetadRestored => self.lose_metadata(),
             Fault::LinkBreak | Fault::LinkHalfBreak => self.break_link(kind),
@@ -170,24 +171,30 @@ impl World {
                 self.schedule(Span::micros(after), Scheduled::PowerLoss { host });
             }
             Fault::Stop => self.stop(host, false),
-            _ => return self.fail_drive(host),
+            _ => return self.fail_drive(kind, host),
         }
         true
     }
 
-    /// Makes all I/O of one of the host's drives fail until its process restarts. Returns whether it did.
-    pub fn fail_drive(&mut self, host: HostIndex) -> bool {
+    /// Makes all I/O of one of the host's drives fail until its process restarts or, if the fault is a passing one, until
+    /// a retry. Returns whether it did.
+    pub fn fail_drive(&mut self, kind: Fault, host: HostIndex) -> bool {
         // Only one drive fails at a time, so that the last replica of a chunk is never affected.
         if self.hosts.iter().any(|h| h.disks.iter().any(|d| d.failing)) {
             return false;
         }
         let d = self.rng.index(self.hosts[host].disks.len());
-        self.hosts[host].disks[d].failing = true;
+        let disk = &mut self.hosts[host].disks[d];
+        let passes = kind == Fault::PassingDiskError && !disk.reverted;
+        disk.failing = true;
+        disk.fault_passes = passes;
         self.mark_host_damaged(host);
         self.keep_corruption_survivable();
-        let run_id = self.hosts[host].run_id;
-        self.schedule_step(Span::secs(9), FaultStep::RepairDrive { host, run_id });
-        self.record_fault(Fault::DiskError, host)
+        if !passes {
+            let run_id = self.hosts[host].run_id;
+            self.schedule_step(Span::secs(9), FaultStep::RepairDrive { host, run_id });
+        }
+        self.record_fault(kind, host)
     }
 
     pub fn inject_power_loss(&mut self, host: HostIndex) {
@@ -460,6 +467,7 @@ impl World {
                 }
             }
             FaultStep::NetFast { host } => self.net.speed_up(host),
+            FaultStep::RetryDrives { host, run_id } => self.retry_drives(host, run_id),
             FaultStep::RepairDrive { host, run_id } => {
                 if self.hosts[host].run_id == run_id {
                     self.crash(host, false);
@@ -521,7 +529,7 @@ impl World {
             self.resume(host);
             if !self.hosts[host].runs() {
                 self.schedule(Span::millis(1), Scheduled::Start { host });
-            } else if self.hosts[host].disks.iter().any(|d| d.failing) {
+            } else if self.hosts[host].disks.iter().any(|d| d.failing && !(d.fault_passes && d.failed)) {
                 // The operator repairs the drive and restarts the process.
                 self.crash(host, false);
             }

@@ -68,6 +68,11 @@ pub enum FaultStep {
     Pools,
     /// The operator discards obsolete replicas that a restored metad has found.
     DiscardLeftovers,
+    /// A process retries its failed drives.
+    RetryDrives {
+        host: HostIndex,
+        run_id: u64,
+    },
     /// A failing drive is repaired, which requires a restart of the process.
     RepairDrive {
         host: HostIndex,

@@ -39,7 +39,7 @@ impl World {
             machine.pending_failure = Some((self.rng.within(1, 12), end));
         }
         let run_id = machine.run_id;
-        let handle = u32::try_from(disk).expect("the drive index is small");
+        let handle = machine.disks[disk].handle;
         self.input(host, run_id, Input::Event(Event::GrowDrive { handle, offset, length }));
     }
 

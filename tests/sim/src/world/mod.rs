@@ -628,7 +628,7 @@ impl World {
             result = store::IoResult::Failed(5);
         }
         self.apply_write_fault(host, disk, io);
-        let handle = u32::try_from(disk).expect("the drive index is small");
+        let handle = self.hosts[host].disks[disk].handle;
         self.input(host, run_id, Input::Event(Event::Io { handle, io, result }));
     }
 
@@ -677,6 +677,7 @@ fn create_host(index: usize, scenario: &Scenario, rng: &mut Rng) -> Host {
         boot: boot_id(&mut rng),
         clock: Clock::new(Time::ZERO, rng.within(1_000_000_000, 9_000_000_000), scenario.drift[index]),
         disks: (0..scenario.drives[index]).map(disk).collect(),
+        retries: node::DriveRetries::default(),
         stopped: false,
         inbox: VecDeque::new(),
         effects_pending: false,

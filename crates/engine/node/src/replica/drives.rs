@@ -155,8 +155,11 @@ impl Drives {
 
     /// Returns whether a drive has failed under this or an earlier process.
     fn has_failed(&self, params: &DriveParams) -> bool {
-        let failed_earlier = params.previously_failed && !Bug::TrustFailedDrive.fires();
-        failed_earlier || self.all.iter().any(|drive| drive.failed_while_mounted(&params.path))
+        let failed_here = self.all.iter().any(|drive| drive.failed_while_mounted(&params.path));
+        if failed_here {
+            return !Bug::TrustRetriedDrive.fires();
+        }
+        params.previously_failed && !Bug::TrustFailedDrive.fires()
     }
 
     /// Puts a newly mounted drive into service. Returns `false`, and fails the drive, if its id is already in use.

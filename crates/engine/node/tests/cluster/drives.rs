@@ -98,6 +98,52 @@ fn failed_drive_added_again_waits_for_confirmation() {
     assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
 }
 
+/// Mounts a failed drive again, after a reset in which it has lost its whole cache.
+fn retry_drive(cluster: &mut Cluster, node: u32) {
+    assert!(matches!(drive_state(cluster, node, 0), Some(DriveState::Failed(_))));
+    let medium = &mut cluster.host(node).media[0];
+    medium.power_loss(&mut |_| 0);
+    medium.restore_io();
+    cluster.add_drive(node, HANDLE_STRIDE);
+}
+
+#[test]
+fn guest_continues_when_two_drives_fail_together_and_are_retried() {
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 100, Span::millis(300));
+    cluster.break_drive(2);
+    cluster.break_drive(3);
+    load.run(&mut cluster, Span::secs(1));
+    retry_drive(&mut cluster, 2);
+    retry_drive(&mut cluster, 3);
+    load.drain(&mut cluster);
+    wait_healthy(&mut cluster, branch);
+    load.check(&mut cluster, 1, 1);
+    assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
+}
+
+#[test]
+fn retried_drives_do_not_fence_the_guest_while_a_sound_replica_is_absent() {
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 100, Span::millis(300));
+    load.drain(&mut cluster);
+    cluster.kill(3);
+    cluster.break_drive(1);
+    cluster.break_drive(2);
+    load.run(&mut cluster, Span::secs(1));
+    retry_drive(&mut cluster, 1);
+    retry_drive(&mut cluster, 2);
+    cluster.run(Span::secs(30));
+    assert!(!cluster.is_broken(1), "only node 3 certainly has the unflushed writes, so the guest waits");
+
+    cluster.start(3);
+    cluster.run(Span::secs(5));
+    load.drain(&mut cluster);
+    wait_healthy(&mut cluster, branch);
+    load.check(&mut cluster, 1, 1);
+    assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
+}
+
 #[test]
 fn drive_whose_io_hangs_is_failed_while_its_node_keeps_serving() {
     let (mut cluster, _) = with_guest(3, 1);

@@ -645,7 +645,8 @@ fn evidence(
     // lost. That does not matter if the loss has been accepted, or if the suspect has lost even flushed writes.
     let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
     let witnesses = chunk.node_count(chunk.select(others, |replica| {
-        is_witness(cx, recovery, replica) && (accept_doubt || !cx.peers.is_in_doubt(replica))
+        is_witness(cx, recovery, replica)
+            && (accept_doubt || !cx.peers.is_in_doubt(replica) || Bug::DoubtIsWitness.fires())
     }));
     let is_connected = cx.peers.node_of(suspect.drive).connection.is_some();
     let copies = u32::from(cx.attached.settings.copies);

@@ -69,6 +69,8 @@ pub enum Step {
     StallLargeWrites(Who, u64),
     /// Makes a drive fail until its process restarts.
     FailDrive(Who),
+    /// Makes a drive fail until it is retried.
+    FailDriveBriefly(Who),
     /// Flips bits in some blocks of a replica.
     Corrupt(Who),
     /// Destroys one copy of the superblock.

@@ -110,6 +110,7 @@ impl World {
             | Step::StallFlushes(who, _)
             | Step::StallLargeWrites(who, _)
             | Step::FailDrive(who)
+            | Step::FailDriveBriefly(who)
             | Step::Corrupt(who)
             | Step::DamageSuperblock(who)
             | Step::ReadSnapshot(who) => {
@@ -166,7 +167,8 @@ impl World {
             Step::StallLargeWrites(_, time) => {
                 disks.for_each(|disk| disk.large_writes_stall_until = now + Span::millis(time))
             }
-            Step::FailDrive(_) => _ = self.fail_drive(host),
+            Step::FailDrive(_) => _ = self.fail_drive(Fault::DiskError, host),
+            Step::FailDriveBriefly(_) => _ = self.fail_drive(Fault::PassingDiskError, host),
             Step::Corrupt(_) => _ = self.inject_corruption(Fault::BitFlip, host),
             Step::DamageSuperblock(_) => _ = self.damage_metadata(host, Mirrored::Superblock),
             Step::ReadSnapshot(_) => {
