@@ -118,7 +118,7 @@ pub fn run<C: StateMachine>(
     };
     runtime.spawn(member.clone().report_clients(exports.clients()));
     let launcher = Launcher { config, member: &member, handshaker, exports, to_control, new_machine };
-    mount_drives(config, &state, &member)?;
+    mount_drives(config, &member)?;
     let info = Arc::new(NodeInfo { nbd_socket: config.nbd_socket.display().to_string(), started });
     let control = runtime.handle().clone();
     let setup = Setup {
@@ -462,8 +462,8 @@ fn join(
 }
 
 /// Starts the thread that finds and mounts the drives.
-fn mount_drives(config: &Config, state: &StateDir, member: &Arc<Member>) -> anyhow::Result<()> {
-    let search = Search::new(state, &config.drives)?;
+fn mount_drives(config: &Config, member: &Arc<Member>) -> anyhow::Result<()> {
+    let search = Search::new(member, &config.drives)?;
     let member = member.clone();
     if search.is_done() {
         tracing::info!("no drives are configured; this node only serves NBD clients");

@@ -4,6 +4,7 @@
 //! durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
 use hex::FromHex;
+use node::RetryRecord;
 use platform::locked;
 pub use platform::state_dir::StateError;
 use platform::state_dir::{LOCK_WAIT, LockedDir};
@@ -38,6 +39,8 @@ const METADS: &str = "metads";
 const NAME: &str = "name";
 /// File that lists the drives that have failed and have not been mounted since, one id per line.
 const FAILED: &str = "failed";
+/// File that lists the drives that have failed recently. Each line has a drive's id and the numbers of its [`RetryRecord`].
+const RETRIES: &str = "retries";
 
 /// The identity of a node that has joined a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -184,6 +187,33 @@ impl StateDir {
             true => Ok(()),
             false => self.update_list(FAILED, |all| all.retain(|d| d != drive)),
         }
+    }
+
+    /// Returns the records of the drives that have failed recently.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the list is corrupt.
+    pub fn retries(&self) -> Result<BTreeMap<DriveId, RetryRecord>, StateError> {
+        let parse = |line: &str| {
+            let (id, numbers) = line.split_once(' ')?;
+            let (failures, hours) = numbers.split_once(' ')?;
+            let record = RetryRecord { failures: failures.parse().ok()?, sound_hours: hours.parse().ok()? };
+            Some((DriveId(u64::from_str_radix(id, 16).ok()?), record))
+        };
+        let damaged =
+            |line: &str| self.damaged(RETRIES, format!("\"{line}\" is not a drive id and two numbers"));
+        self.list(RETRIES)?.iter().map(|line| parse(line).ok_or_else(|| damaged(line))).collect()
+    }
+
+    /// Stores the records of the drives that have failed recently.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_retries(&self, records: &BTreeMap<DriveId, RetryRecord>) -> Result<(), StateError> {
+        let lines = records
+            .iter()
+            .map(|(drive, record)| format!("{drive} {} {}", record.failures, record.sound_hours));
+        self.update_list(RETRIES, |all| *all = lines.collect())
     }
 
     /// Returns the node's drives, each with its last path. Each slice of a drive has an entry.

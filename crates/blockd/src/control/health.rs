@@ -7,9 +7,9 @@ use super::member::Member;
 use super::search::RETRY_INTERVAL;
 use crate::tools::format::remedy;
 use api::v1::{MountState, NodeProblem, NodeProblemKind, ProblemSubject};
-use node::DriveState;
+use node::{DriveState, RETRIES_MAX, RetryStatus};
 use proto::control::MetaRefusal;
-use proto::{Span, Time};
+use proto::{DriveId, Span, Time};
 use shard::counters::IoCounters;
 use shard::export::statistics::volume_name;
 use shard::status::{DriveCounts, Status};
@@ -118,22 +118,43 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             whole.merge(slice);
         },
     );
-    let mut reports = Vec::from_iter(drives.into_iter().map(|(_, report)| report));
+    let mut reports = Vec::new();
+    for (id, mut report) in drives {
+        if report.state == MountState::Failed
+            && let Some(next) = next_retry(member, id)
+        {
+            report.reason = format!("{}. {next}", report.reason);
+        }
+        reports.push(report);
+    }
     for missing in missing {
+        let next = next_retry(member, missing.drive)
+            .unwrap_or_else(|| format!("Retrying every {} s", RETRY_INTERVAL.as_secs()));
         reports.push(DriveReport {
             drive: missing.drive.0,
             path: missing.path.display().to_string(),
             state: MountState::Failed,
-            reason: format!(
-                "cannot mount it: {}. Retrying every {} s",
-                missing.error,
-                RETRY_INTERVAL.as_secs()
-            ),
+            reason: format!("cannot mount it: {}. {next}", missing.error),
             state_age: missing.since.elapsed(),
             ..DriveReport::default()
         });
     }
     reports
+}
+
+/// Says what happens next to a drive that has failed.
+fn next_retry(member: &Member, drive: DriveId) -> Option<String> {
+    match member.mounts.retries.status(drive)? {
+        RetryStatus::Pending(_) if member.mounts.claims().holds(drive) => {
+            Some("The drive will be retried when the kernel has ended its outstanding I/O".into())
+        }
+        RetryStatus::Pending(retry) => Some(format!("Retry {retry} of {RETRIES_MAX} is pending")),
+        RetryStatus::GivenUp => Some(format!(
+            "All {RETRIES_MAX} retries are used up. If the fault has been repaired, run blockctl drive add \
+             --no-format PATH"
+        )),
+        RetryStatus::Retried(_) => None,
+    }
 }
 
 fn name(state: &DriveState) -> MountState {
@@ -183,7 +204,7 @@ fn volume_problem(volume: &str, text: String) -> NodeProblem {
 #[must_use]
 pub fn problems(member: &Member, status: &Status) -> Vec<NodeProblem> {
     let drives = drives(member, status).into_iter().filter(|drive| !drive.is_serving()).map(|drive| {
-        let known = (drive.drive != 0).then_some(proto::DriveId(drive.drive));
+        let known = (drive.drive != 0).then_some(DriveId(drive.drive));
         let id = known.map(|id| format!(" ({id})")).unwrap_or_default();
         let state = drive.state;
         let age = format_age(drive.state_age);

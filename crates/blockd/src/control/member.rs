@@ -486,6 +486,7 @@ impl Member {
                 }
             }
             ToControl::Removed { drive } => {
+                self.mounts.retries.update(|machine, _| machine.on_removed(drive));
                 locked(&self.placement).release(drive);
                 locked(&self.drives).0.remove(&drive.0);
                 if let Err(error) = self.update_state_dir(move |state| state.remove_drive(drive)).await {

@@ -20,6 +20,7 @@ pub mod mount;
 pub mod nbd_port;
 pub mod pools;
 mod refusal;
+pub mod retry;
 pub mod search;
 pub mod sockets;
 pub mod thread;

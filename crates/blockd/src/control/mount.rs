@@ -3,15 +3,19 @@
 //! A mount claims the drive within this process, locks it against other processes, checks its superblock,
 //! queues it for registration with metad, and hands it to the shard.
 //! These steps block, so they run outside the control thread's runtime. At startup, [`super::search`]
-//! decides what to mount.
+//! decides what to mount, and after a failure [`super::retry`] does.
 //!
 //! The slices of a drive are claimed and locked once, and then registered and mounted like separate drives.
 
 use super::member::Member;
 use super::metad_client::CallError;
 use super::pools;
+use super::retry::Retries;
+use crate::smart::Disks;
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
+use node::RetryStatus;
+use platform::devices::inventory;
 use platform::locked;
 use proto::{DriveId, MountId};
 use shard::device::claims::{Claim, Claims};
@@ -47,7 +51,7 @@ pub enum MountError {
     /// The store rejected the drive, or the drive belongs to another node.
     #[error("{path}: {source}. {}", remedy(.source))]
     Failed { path: PathBuf, source: Failure },
-    /// A slice failed to mount after another had been mounted. The drive counts as failed, and is not retried.
+    /// A slice failed to mount after another had been mounted. The drive counts as failed.
     #[error("{path}: {source}. {}", remedy(.source))]
     SliceFailed { path: PathBuf, source: Failure },
     #[error(
@@ -59,6 +63,9 @@ pub enum MountError {
     /// The device's name changed between the scan and the mount.
     #[error("{path}: no longer holds drive {drive}")]
     Renamed { path: PathBuf, drive: DriveId },
+    /// Only an administrator may mount the drive.
+    #[error("{0}: the drive has failed too often, or was removed")]
+    NotRetried(PathBuf),
     /// The shard stopped before the mount finished.
     #[error("{0}: blockd is shutting down")]
     Stopping(PathBuf),
@@ -92,10 +99,25 @@ pub struct MissingDrive {
     pub since: Instant,
 }
 
+/// The latest mount of a drive in this process. A retry compares the device that it finds with this.
+#[derive(Clone, Debug)]
+pub(super) struct LastMount {
+    pub path: PathBuf,
+    /// The serial number of the disk, if it has one.
+    pub serial: Option<String>,
+    /// The superblock counts at least this many mounts.
+    pub mount_count: u64,
+    /// The result, once the mount has succeeded.
+    mounted: Option<Mounted>,
+}
+
 /// Tracks the drives that this process has claimed and those that it could not mount.
 #[derive(Default)]
 pub struct Mounts {
+    /// The drives that have failed recently.
+    pub retries: Arc<Retries>,
     claims: Claims,
+    last: Mutex<BTreeMap<DriveId, LastMount>>,
     missing: Mutex<BTreeMap<(DriveId, PathBuf), MissingDrive>>,
     /// The bytes that were added to each enlarged device, as of the last measurement.
     growth: Mutex<BTreeMap<DriveId, u64>>,
@@ -121,9 +143,27 @@ impl Mounts {
         locked(&self.missing).retain(|(id, at), _| if id.0 == 0 { at != path } else { *id != drive });
     }
 
+    /// Stops reporting a drive that no longer belongs to this node.
+    pub(super) fn forget(&self, drive: DriveId) {
+        locked(&self.missing).retain(|(id, _), _| *id != drive);
+    }
+
+    pub(super) fn last_mount(&self, drive: DriveId) -> Option<LastMount> {
+        locked(&self.last).get(&drive).cloned()
+    }
+
+    /// Returns the drive at `path` if a retry has put it back in use.
+    fn retried_at(&self, path: &Path) -> Option<Mounted> {
+        let drive = self.claims.drive_at(path)?;
+        let Some(RetryStatus::Retried(_)) = self.retries.status(drive) else { return None };
+        self.last_mount(drive)?.mounted
+    }
+
     /// Records a failed attempt. Returns true if the error differs from the previous one.
     pub(super) fn record_missing(&self, drive: DriveId, path: &Path, error: String) -> bool {
         let mut missing = locked(&self.missing);
+        // A drive that has changed its name must not be listed twice.
+        missing.retain(|(id, at), _| id.0 == 0 || *id != drive || at == path);
         let fresh = || MissingDrive { drive, path: path.into(), error: String::new(), since: Instant::now() };
         let record = missing.entry((drive, path.into())).or_insert_with(fresh);
         let changed = record.error != error;
@@ -163,6 +203,9 @@ pub fn check(
     path: &Path,
     options: Option<&format::FormatOptions>,
 ) -> Result<(), MountError> {
+    if options.is_none() && member.mounts.retried_at(path).is_some() {
+        return Ok(());
+    }
     // With `options`, `prepare` reports a missing path.
     let _claim =
         (path.exists() || options.is_none()).then(|| member.mounts.claims.claim(path)).transpose()?;
@@ -187,6 +230,8 @@ fn own_slices(member: &Member, drive: Drive) -> Result<Vec<(Drive, Superblock)>,
 /// If `options` is given, the drive is formatted first and `force` is logged as the reason. Blocks for up to
 /// a minute. A drive that is new to the cluster joins `pool`, unless that is empty.
 ///
+/// The drive's earlier failures stop counting towards its limit of retries, even if a retry has already mounted it.
+///
 /// # Errors
 /// Fails if the drive cannot be claimed, formatted or mounted. After [`MountError::Slow`] the mount
 /// continues.
@@ -197,6 +242,12 @@ pub fn add(
     force: &str,
     pool: &str,
 ) -> Result<Mounted, MountError> {
+    if options.is_none()
+        && let Some(mounted) = member.mounts.retried_at(path)
+    {
+        member.mounts.retries.update(|machine, _| machine.on_added(mounted.drive));
+        return Ok(mounted);
+    }
     let claim = match (member.mounts.claims.claim(path), options) {
         // `format` has the better error for a missing path, which explains how to create a file.
         (Err(DeviceError::Io { source, .. }), Some(options)) if source.kind() == io::ErrorKind::NotFound => {
@@ -264,7 +315,36 @@ fn register(member: &Member, slices: &mut [(Drive, Superblock)], pool: &str) -> 
     Ok(())
 }
 
+/// Returns the serial number of the disk below `path`, if there is one such disk and it has a number.
+pub(super) fn serial_of(path: &Path) -> Option<String> {
+    let disks = Disks { dev: "/dev".into(), sys: "/sys/class/block".into() };
+    inventory::unread(&disks.behind(path)?).ok()?.serial
+}
+
+/// Arranges that a failure of the mount that is about to begin leads to a retry.
+fn watch_for_failure(member: &Member, first: &mut Drive, superblock: &Superblock, is_requested: bool) {
+    let drive = superblock.drive;
+    let last = LastMount {
+        path: first.path.clone(),
+        serial: serial_of(&first.path),
+        mount_count: superblock.mount_count,
+        mounted: None,
+    };
+    locked(&member.mounts.last).insert(drive, last);
+    let retries = member.mounts.retries.clone();
+    if is_requested {
+        retries.update(|machine, _| machine.on_added(drive));
+    } else {
+        retries.update(|machine, now| machine.on_mounting(now, drive));
+    }
+    // The slices report only their first failure, and do so before the claim is released. Each mount therefore counts
+    // once, and no report arrives during the next mount.
+    let siblings = first.siblings.get_or_insert_default();
+    siblings.subscribe(move |failure| retries.update(|machine, now| machine.on_failed(now, drive, &failure)));
+}
+
 /// Mounts a claimed drive and waits for the result, without a limit if `timeout` is `None`.
+/// `expected` is the drive that a search has found, or `None` for an operator's request.
 fn mount(
     member: &Member,
     path: &Path,
@@ -277,10 +357,14 @@ fn mount(
     let device = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
     let mut slices = own_slices(member, Drive { claim: Some(claim.clone()), ..device })?;
     let first = &slices[0].1;
+    let mount_count = first.mount_count;
     let size = slices.iter().map(|(slice, _)| slice.size).sum();
     let mounted = Mounted { drive: first.drive, size, slices: first.slice_count() };
     if let Some(drive) = expected.filter(|id| *id != mounted.drive) {
         return Err(MountError::Renamed { path: path.into(), drive });
+    }
+    if expected.is_some_and(|drive| !member.mounts.retries.may_mount(drive)) {
+        return Err(MountError::NotRetried(path.into()));
     }
     if !claim.identify(mounted.drive) {
         return Err(MountError::Failed { path: path.into(), source: Failure::DuplicateId });
@@ -290,6 +374,8 @@ fn mount(
     // Nothing may fail once the first slice is with its shard.
     let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| platform::random_u64()).collect();
     let mount_ids = mount_ids.map_err(|source| MountError::Io { path: path.into(), source })?;
+    let (first_slice, superblock) = &mut slices[0];
+    watch_for_failure(member, first_slice, superblock, expected.is_none());
     let (result_tx, result_rx) = mpsc::channel();
     for ((drive, _), mount_id) in slices.into_iter().zip(mount_ids.into_iter().map(MountId)) {
         let result_tx = result_tx.clone();
@@ -311,7 +397,13 @@ fn mount(
         member.mounts.clear_missing(mounted.drive, path);
     }
     match results.into_iter().find_map(Result::err) {
-        None => Ok(mounted),
+        None => {
+            if let Some(last) = locked(&member.mounts.last).get_mut(&mounted.drive) {
+                last.mount_count = mount_count + 1;
+                last.mounted = Some(mounted);
+            }
+            Ok(mounted)
+        }
         Some(source) if any_mounted => Err(MountError::SliceFailed { path: path.into(), source }),
         Some(source) => Err(MountError::Failed { path: path.into(), source }),
     }

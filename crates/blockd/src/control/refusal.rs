@@ -39,6 +39,7 @@ fn error_code(error: &MountError) -> ErrorCode {
             ErrorCode::SLICE_MISSING
         }
         MountError::Renamed { .. } => ErrorCode::DRIVE_NOT_FOUND,
+        MountError::NotRetried(_) => ErrorCode::DRIVE_IO_ERROR,
         MountError::Slow { .. } => ErrorCode::TIMEOUT,
         MountError::Stopping(_) => ErrorCode::BLOCKD_UNREACHABLE,
         MountError::Removed(_) => ErrorCode::DRIVE_REMOVED,

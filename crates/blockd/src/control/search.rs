@@ -1,22 +1,24 @@
-//! Finds the node's drives at startup, by the ids in their superblocks.
+//! Finds the node's drives at startup and after a failure, by the ids in their superblocks.
 //!
 //! Device names change when the kernel enumerates disks in another order, so a path is only a hint. The state
 //! directory lists the node's drives by id. The paths in `blockd.toml` introduce drives to that list.
 //!
-//! A drive that is not found or cannot be mounted is retried until it is mounted or removed from the cluster. A
-//! drive that fails after it was mounted is not retried, because only the operator can tell whether the device
-//! works again.
+//! A drive that is not found or cannot be mounted is retried until it is mounted or removed from the cluster. After
+//! an I/O error, [`super::retry`] takes over and limits the number of mounts.
 
 use super::member::Member;
-use super::mount::{self, MountError};
-use crate::state_dir::{StateDir, StateError};
+use super::mount::{self, LastMount, MountError};
+use crate::state_dir::StateError;
 use crate::tools::scan::{Probe, Scanner};
 use backon::{BackoffBuilder, ExponentialBuilder};
+use node::DriveRetries;
+use platform::locked;
 use proto::DriveId;
 use shard::device::claims::Identity;
 use shard::device::slices;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 use store::format::superblock::Superblock;
 
@@ -41,6 +43,11 @@ enum SearchError {
          current one with blockctl drive add --no-format PATH", .0.join(" and ")
     )]
     Ambiguous(Vec<String>),
+    #[error(
+        "{path} may be a copy of this drive, because {reason}. Nothing was changed. Connect the drive, or replace it \
+         (docs/guides/nodes-and-drives.md#replace-a-drive)"
+    )]
+    MaybeCopy { path: PathBuf, reason: &'static str },
     #[error(
         "this path from blockd.toml is not a drive of this node ({0}). Nothing was changed. Connect the drive, or \
          correct the path"
@@ -75,11 +82,15 @@ fn at<'a>(probes: &'a [Probe], path: &Path) -> &'a Probe {
 }
 
 impl Search {
-    /// Prepares a search for the drives in the state directory and at the `configured` paths.
+    /// Prepares a search for the drives in the state directory and at the `configured` paths, and loads the
+    /// failures that earlier processes have counted.
     ///
     /// # Errors
     /// Fails if the state directory cannot be read.
-    pub fn new(state: &StateDir, configured: &[PathBuf]) -> Result<Search, StateError> {
+    pub fn new(member: &Member, configured: &[PathBuf]) -> Result<Search, StateError> {
+        let state = &member.state;
+        let records = state.retries()?;
+        member.mounts.retries.update(|machine, now| *machine = DriveRetries::new(now, records));
         // The first slice of a drive leads to the others.
         let drives = slices::fold(state.drives()?.into_iter().collect(), |(id, _)| *id, |_, _| {});
         Ok(Search {
@@ -158,7 +169,7 @@ impl Search {
         }
     }
 
-    /// Mounts one drive. Returns false if it must be retried.
+    /// Mounts one drive. Returns false if this search must try again.
     fn mount(&self, member: &Member, probes: &[Probe], drive: DriveId, last: &Path) -> bool {
         let result = locate(member, probes, drive, last).and_then(|path| {
             if path != last {
@@ -167,6 +178,7 @@ impl Search {
             Ok(mount::mount_found(member, path, drive)?)
         });
         let Err(error) = result else { return true };
+        let has_failed = member.mounts.retries.is_waiting(drive);
         let is_final =
             matches!(error, SearchError::Mount(MountError::Stopping(_) | MountError::SliceFailed { .. }));
         if is_final || member.mounts.claims().holds(drive) {
@@ -181,15 +193,52 @@ impl Search {
             tracing::error!(%error, "cannot record in state_dir that the drive is unreachable");
         }
         self.report(member, drive, last, &error);
-        false
+        has_failed
     }
 
     fn report(&self, member: &Member, drive: DriveId, path: &Path, error: &SearchError) {
         let changed = member.mounts.record_missing(drive, path, error.to_string());
         if changed || self.attempts.is_multiple_of(LOG_EVERY_ATTEMPTS) {
             let drive = (drive.0 != 0).then(|| tracing::field::display(drive));
-            tracing::error!(drive, path = %path.display(), %error, "cannot mount the drive; retrying");
+            tracing::error!(drive, path = %path.display(), %error, "cannot mount the drive");
         }
+    }
+}
+
+/// Searches once for a drive that has failed in this process, and mounts it.
+pub(super) fn retry(member: &Member, scanner: &Mutex<Scanner>, drive: DriveId) {
+    let last = member.mounts.last_mount(drive).expect("only a mount can fail");
+    let probes = locked(scanner).scan(std::slice::from_ref(&last.path));
+    let result = locate(member, &probes, drive, &last.path).and_then(|path| {
+        if let Some(reason) = sign_of_copy(&probes, path, &last) {
+            return Err(SearchError::MaybeCopy { path: path.into(), reason });
+        }
+        Ok(mount::mount_found(member, path, drive)?)
+    });
+    let Err(error) = result else {
+        tracing::warn!(%drive, "the failed drive is mounted again");
+        return;
+    };
+    // An operator may have added or removed the drive in the meantime.
+    if member.mounts.retries.is_waiting(drive)
+        && member.mounts.record_missing(drive, &last.path, error.to_string())
+    {
+        tracing::error!(%drive, path = %last.path.display(), %error, "cannot mount the failed drive again");
+    }
+}
+
+/// Returns why the device at `path` may not be the one that has failed, although it has the drive's id.
+///
+/// While a drive is unreadable, a scan finds only its snapshots and images. Mounting one would invalidate the drive.
+fn sign_of_copy(probes: &[Probe], path: &Path, last: &LastMount) -> Option<&'static str> {
+    if at(probes, &last.path).result.as_ref().is_err_and(|error| error.faulty) {
+        Some("the device that has failed is still present")
+    } else if at(probes, path).result.as_ref().is_ok_and(|(_, found)| found.mount_count < last.mount_count) {
+        Some("it lacks the drive's last mount")
+    } else if mount::serial_of(path).zip(last.serial.as_ref()).is_some_and(|(found, known)| found != *known) {
+        Some("it is on a disk with another serial number")
+    } else {
+        None
     }
 }
 

@@ -71,6 +71,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         let Setup { member, info, mut from_shards, admin_socket, .. } = setup;
         tokio::spawn(member.clone().registration_loop());
         tokio::spawn(member.clone().watch_loop(setup.monitoring.nbd_port.clone()));
+        tokio::spawn(super::retry::run(member.clone()));
         super::upkeep::spawn(&member, setup.shard_policy);
         monitoring::start(&member, setup.monitoring)?;
         admin_socket.set_nonblocking(true)?;

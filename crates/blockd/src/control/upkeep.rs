@@ -4,9 +4,11 @@
 use super::member::Member;
 use crate::shard_count::Policy;
 use platform::locked;
+use proto::DriveId;
 use proto::control::health::FileSystemSpace;
 use shard::to_control::ToControl;
 use shard::to_shard::ToShard;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,22 +56,21 @@ async fn measure_state_dir(member: Arc<Member>) {
     }
 }
 
-/// Ends the search for missing drives that were removed from the cluster. Heartbeats cover only the drives that
-/// this process has mounted.
+/// Ends the search for missing and failed drives that were removed from the cluster. Heartbeats cover only the
+/// drives that this process has mounted.
 async fn forget_removed_drives(member: Arc<Member>) {
     loop {
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
-        let mut missing = member.mounts.missing();
-        missing.retain(|missing| missing.drive.0 != 0);
-        if missing.is_empty() {
+        let missing = member.mounts.missing().into_iter().map(|missing| missing.drive);
+        let mut absent = BTreeSet::from_iter(missing.chain(member.mounts.retries.waiting()));
+        absent.remove(&DriveId(0));
+        if absent.is_empty() {
             continue;
         }
-        let removed =
-            member.metad.removed_drives(missing.iter().map(|missing| missing.drive.0).collect()).await;
-        for missing in missing.into_iter().filter(|missing| removed.contains(&missing.drive.0)) {
-            let drive = missing.drive;
+        let removed = member.metad.removed_drives(absent.iter().map(|drive| drive.0).collect()).await;
+        for drive in absent.into_iter().filter(|drive| removed.contains(&drive.0)) {
             tracing::info!(%drive, "the missing drive was removed from the cluster, or is on another node");
-            member.mounts.clear_missing(drive, &missing.path);
+            member.mounts.forget(drive);
             member.shards().broadcast(|| ToShard::ForgetDrive(drive));
             member.clone().handle(0, ToControl::Removed { drive }).await;
         }

@@ -290,8 +290,7 @@ pub fn remedy(failure: &Failure) -> &'static str {
              reformat it: blockctl drive add PATH --force=REASON"
         }
         Failure::Io { .. } | Failure::Flush { .. } | Failure::Hung { .. } => {
-            "Check the kernel log. If the device works again, run blockctl drive add --no-format PATH; \
-             otherwise replace it"
+            "Check the kernel log, and replace the drive if it keeps failing"
         }
     }
 }

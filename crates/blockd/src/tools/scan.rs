@@ -27,6 +27,8 @@ pub(crate) struct NoDrive {
     pub reason: String,
     /// True if permission was denied, which is no evidence about the device.
     pub denied: bool,
+    /// True if the device exists, but its reads fail or hang.
+    pub faulty: bool,
 }
 
 /// The result of a scan for one path.
@@ -69,7 +71,8 @@ impl Scanner {
             found.insert(path, result);
         }
         self.stuck.append(&mut reading);
-        let silent = || Err(NoDrive { reason: "the device does not respond".into(), denied: false });
+        let silent =
+            || Err(NoDrive { reason: "the device does not respond".into(), denied: false, faulty: true });
         paths
             .into_iter()
             .map(|path| Probe { result: found.remove(&path).unwrap_or_else(silent), path })
@@ -78,10 +81,11 @@ impl Scanner {
 }
 
 fn probe(path: &Path) -> Result<(Identity, Superblock), NoDrive> {
-    let because = |reason: String| NoDrive { reason, denied: false };
+    let because = |reason: String| NoDrive { reason, denied: false, faulty: false };
     let failed = |error: io::Error| NoDrive {
         reason: error.to_string(),
         denied: error.kind() == io::ErrorKind::PermissionDenied,
+        faulty: error.raw_os_error() == Some(libc::EIO),
     };
     let drive =
         shard::device::open(path, Access::ReadOnlyShared, Duration::ZERO).map_err(|error| match error {

@@ -7,11 +7,12 @@ use api::v1::RegisterRequest;
 use blockd::control::member::Member;
 use blockd::control::metad_client::MetadClient;
 use blockd::control::mount::add;
+use blockd::control::retry;
 use blockd::control::search::Search;
 use blockd::state_dir::StateDir;
 use blockd::tools::format::{FormatOptions, format};
 use common::{CLUSTER, FakeNode, format_options};
-use node::DriveState;
+use node::{DriveState, RETRIES_MAX, RetryRecord, RetryStatus};
 use proto::DriveId;
 use shard::device::{self, Access};
 use shard::mailbox::Mailbox;
@@ -85,7 +86,7 @@ impl TestShard {
     /// Runs the first attempt of a search.
     fn search(&self, configured: &[&str]) -> Search {
         let configured: Vec<PathBuf> = configured.iter().map(|name| self.path(name)).collect();
-        let mut search = Search::new(&self.member.state, &configured).unwrap();
+        let mut search = Search::new(&self.member, &configured).unwrap();
         search.attempt(&self.member);
         search
     }
@@ -96,6 +97,31 @@ impl TestShard {
     fn mounted_at(&self, drive: DriveId) -> Option<PathBuf> {
         let mut claims = self.member.mounts.claims().all().into_iter();
         claims.find(|claimed| claimed.drive == Some(drive)).map(|claimed| claimed.path)
+    }
+    /// Fails the drive or slice that the shard has received under `handle`.
+    fn fail(&self, handle: u32, failure: Failure) {
+        self.member.shards().get(0).send(ToShard::SliceFailed { handle, failure });
+    }
+    /// Counts a mount in the superblock, which the fake node does not do.
+    fn count_mount(&self, name: &str) {
+        let file = std::fs::File::options().read(true).write(true).open(self.path(name)).unwrap();
+        let mut superblock = blockd::tools::format::read_superblock(&file).unwrap().unwrap();
+        superblock.sequence += 1;
+        superblock.mount_count += 1;
+        std::os::unix::fs::FileExt::write_all_at(&file, superblock.encode().bytes(), 0).unwrap();
+    }
+    fn retry_status(&self, drive: DriveId) -> Option<RetryStatus> {
+        self.member.mounts.retries.status(drive)
+    }
+    /// Performs retries until `condition` holds, and then waits for the mounts that have begun.
+    fn retry_until(&self, condition: impl Fn() -> bool) {
+        let runtime = blockd::control::thread::runtime().unwrap();
+        runtime.spawn(retry::run(self.member.clone()));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !condition() {
+            assert!(Instant::now() < deadline, "{:?}", self.errors());
+            runtime.block_on(async { tokio::time::sleep(Duration::from_millis(10)).await });
+        }
     }
     fn stop(self) {
         self.member.shards().get(0).send(ToShard::Stop);
@@ -166,6 +192,58 @@ fn slices_fail_together() {
     drop(device::open(&path, Access::ReadWrite, device::LOCK_WAIT).unwrap());
     shard.member.mounts.claims().wait_until_released(&path);
     assert_eq!(shard.add(&path), Ok(512 << 20));
+    shard.stop();
+}
+
+#[test]
+fn failed_drive_is_retried_once_for_all_slices_and_under_its_new_name() {
+    let shard = start(vec![]);
+    let options = FormatOptions { size: Some(512 << 20), slices: 2, ..format_options() };
+    let drive = format(&shard.path("sdb"), &options).unwrap().drive;
+    shard.add(&shard.path("sdb")).unwrap();
+    shard.count_mount("sdb");
+    shard.rename("sdb", "sdc");
+    std::fs::write(shard.path("sdb"), vec![7; 1 << 20]).unwrap();
+
+    shard.fail(1, Failure::Flush { errno: 5 });
+    shard.retry_until(|| shard.retry_status(drive) == Some(RetryStatus::Retried(1)));
+    assert_eq!(shard.mounted_at(drive), Some(shard.path("sdc")));
+    assert_eq!(shard.member.state.retries().unwrap()[&drive].failures, 1);
+    assert!(std::fs::read(shard.path("sdb")).unwrap() == vec![7; 1 << 20]);
+
+    assert_eq!(shard.add(&shard.path("sdc")), Ok(512 << 20));
+    shard.retry_until(|| shard.member.state.retries().unwrap().is_empty());
+    shard.stop();
+}
+
+#[test]
+fn retry_refuses_an_older_copy_and_ends_with_the_removal() {
+    let shard = start(vec![]);
+    let drive = shard.known_drive("sdb");
+    shard.copy("sdb", "image");
+    shard.search(&[]);
+    std::fs::remove_file(shard.path("sdb")).unwrap();
+
+    shard.fail(0, Failure::Flush { errno: 5 });
+    shard.retry_until(|| shard.errors().iter().any(|error| error.contains("may be a copy")));
+    assert_eq!(shard.mounted_at(drive), None);
+    shard.fail(0, Failure::Removed);
+    shard.retry_until(|| shard.retry_status(drive).is_none());
+    shard.stop();
+}
+
+#[test]
+fn drive_without_retries_left_is_not_mounted_at_startup_until_it_is_added() {
+    let shard = start(vec![]);
+    let drive = shard.known_drive("sdb");
+    let record = RetryRecord { failures: RETRIES_MAX + 1, sound_hours: 0 };
+    shard.member.state.set_retries(&[(drive, record)].into()).unwrap();
+    assert!(shard.search(&["sdb"]).is_done());
+    assert_eq!(shard.mounted_at(drive), None);
+    assert!(shard.errors()[0].contains("failed too often"), "{:?}", shard.errors());
+
+    shard.add(&shard.path("sdb")).unwrap();
+    assert!(shard.errors().is_empty() && shard.retry_status(drive).is_none());
     shard.stop();
 }
 

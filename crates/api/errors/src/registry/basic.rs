@@ -568,8 +568,8 @@ error_codes! {
     /// or cluster, or has contents that cannot be trusted. The message gives the reason.
     DRIVE_UNUSABLE = 1972, PRECONDITION, "Drive cannot be used"
 
-    /// Check the kernel log (`dmesg`). If the device recovers, add it again with
-    /// `blockctl drive add PATH --no-format`. Otherwise, replace it.
+    /// Check the kernel log (`dmesg`). blockd retries a drive that has failed up to six times. After that, replace
+    /// the drive, or repair the fault and run `blockctl drive add PATH --no-format`.
     DRIVE_IO_ERROR = 1973, FAILURE, "Drive has I/O errors"
 
     /// The path does not exist on the node. To use a regular file as a drive, create it with

@@ -102,7 +102,14 @@ impl Claims {
         (Identity::of(&claimed.path).ok()? == identity).then_some(claimed.path)
     }
 
-    /// Returns whether the drive with this id is mounted or being mounted.
+    /// Returns the drive on the device or file at `path`, if that is claimed. This can block.
+    #[must_use]
+    pub fn drive_at(&self, path: &Path) -> Option<DriveId> {
+        let identity = Identity::of(path).ok()?;
+        locked(&self.0).get(&identity)?.drive
+    }
+
+    /// Returns whether the drive with this id is mounted or being mounted, or has failed with writes in flight.
     #[must_use]
     pub fn holds(&self, drive: DriveId) -> bool {
         holds(&locked(&self.0), drive)

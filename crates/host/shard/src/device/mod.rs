@@ -88,7 +88,7 @@ pub struct Drive {
     pub submission_blocks: bool,
     /// The claim on the drive, if this process is going to serve it.
     pub claim: Option<Arc<claims::Claim>>,
-    /// The link to the other slices of the device, if it has several.
+    /// Passes a failure on to the other slices of the device, and to the retries.
     pub siblings: Option<Arc<slices::Siblings>>,
     /// The number of slices on the device, which is 1 until it has been [split](slices::split).
     pub slices: u8,
