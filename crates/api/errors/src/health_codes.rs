@@ -145,6 +145,11 @@ health_codes! {
     /// for a moment after blockd starts. Otherwise the node's log and its `/healthz` page give the reason.
     DRIVE_NOT_SERVING "Drive is not serving"
 
+    /// The drive had an I/O error or hung, and blockd has mounted it again. Look for the cause in the kernel log, and
+    /// replace the drive if it keeps failing: the seventh failure is not retried. The count and the warning end after
+    /// a day without a failure, or with `blockctl drive add PATH --no-format`.
+    DRIVE_RETRIED "Drive has failed and is in use again"
+
     /// The drive may be missing acknowledged writes. Its replicas are no longer read, and are rebuilt
     /// on other drives. Add a replacement with `blockctl drive add` unless other drives can take the
     /// replicas, and then drain and remove this drive. E1106 lists the steps.

@@ -12257,6 +12257,9 @@ pub struct DriveActivity {
     /// The latencies by which the drive is judged.
     #[prost(message, optional, tag = "550")]
     pub lasting: ::core::option::Option<LastingLatencies>,
+    /// The number of recent failures, if a retry has put the drive back in use. Otherwise 0.
+    #[prost(uint32, tag = "520")]
+    pub retries: u32,
     /// The device's own health data. Unset if there is none.
     #[prost(message, optional, tag = "4")]
     pub health: ::core::option::Option<DeviceHealth>,

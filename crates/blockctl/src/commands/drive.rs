@@ -140,7 +140,7 @@ pub struct Add {
     #[arg(long, value_name = "PATH", default_value = local::DEFAULT_SOCKET)]
     socket: PathBuf,
     /// Add a drive that is already formatted, and keep its data. The drive may come from another node of the
-    /// cluster that is down.
+    /// cluster that is down. For a drive that has failed, this also resets the count of its retries.
     #[arg(long)]
     no_format: bool,
     /// Format the drive even if it holds a file system or other known data. The reason is logged.

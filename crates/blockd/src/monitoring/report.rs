@@ -10,6 +10,7 @@ use crate::control::nbd_port::NbdPort;
 use crate::control::{cache, health, pools};
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{LinkActivity, NodeProblemKind, NodeReport, ShardActivity, SpaceReport};
+use node::RetryStatus;
 use platform::locked;
 use proto::{DriveId, NodeId, Span, Time};
 use shard::cpu_waits::CpuWaits;
@@ -115,6 +116,11 @@ fn measure(
     let mut windows = locked(windows);
     let mut drives = windows.advance_drives(status, period);
     drives.iter_mut().for_each(|drive| drive.health = snapshot.health.get(&DriveId(drive.drive)).cloned());
+    for drive in &mut drives {
+        if let Some(RetryStatus::Retried(count)) = member.mounts.retries.status(DriveId(drive.drive)) {
+            drive.retries = count.into();
+        }
+    }
     let mut report = NodeReport {
         volumes: windows.advance_volumes(status, period),
         drives,

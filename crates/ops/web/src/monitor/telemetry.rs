@@ -175,6 +175,7 @@ impl Telemetry {
         for (node, name) in names {
             let Some(Received { report, .. }) = self.current(node, now) else { continue };
             for drive in &report.drives {
+                checks.extend(retry_check(name, drive));
                 let Some(health) = &drive.health else { continue };
                 let subject = format!("Drive {} on node {name}", DriveId(drive.drive));
                 let check = device_check(&subject, DriveId(drive.drive), health, report.wall_ms);
@@ -185,6 +186,25 @@ impl Telemetry {
         }
         checks
     }
+}
+
+/// Returns the warning about a drive that has failed and was mounted again.
+fn retry_check(node: &str, activity: &DriveActivity) -> Option<HealthCheck> {
+    let drive = DriveId(activity.drive);
+    let times = match activity.retries {
+        0 => return None,
+        1 => "once".to_owned(),
+        count => format!("{count} times"),
+    };
+    let text = format!("Drive {drive} on node {node} has failed {times}, and is in use again");
+    let action = format!(
+        "check the kernel log of {node}; the warning ends after a day without a failure, or with blockctl drive add \
+         --no-format PATH --node {node}"
+    );
+    Some(
+        HealthCheck::warning(health_codes::DRIVE_RETRIED, text, action)
+            .about(ProblemSubject::of_drive(drive)),
+    )
 }
 
 /// Returns the most serious problem in a device's health data.

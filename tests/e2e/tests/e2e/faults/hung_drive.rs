@@ -31,6 +31,7 @@ fn hung_drive_is_failed_and_its_node_keeps_serving_and_shuts_down() -> Result<()
         eventually(60, || {
             let page = cluster.health_page("n1")?;
             ensure!(page.contains("an I/O did not complete within 5 s"), "{page}");
+            ensure!(page.contains("will be retried when the kernel has ended"), "{page}");
             Ok(())
         })?;
         qemu::io(&cluster.uri("n1", "v"), &["read -P 1 0 1M"])?;

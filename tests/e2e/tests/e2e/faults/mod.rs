@@ -11,6 +11,7 @@ mod lost_writes;
 pub mod metadata_loss;
 mod metadata_rollback;
 mod node_failure;
+mod passing_faults;
 pub mod power_loss;
 mod random_faults;
 mod salvage;
