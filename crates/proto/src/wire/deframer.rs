@@ -323,8 +323,8 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
             Request::Manifest(query)
         }
         Kind::Fingerprint => {
-            let (views, include_head, first_unsealed) = decode_body(header, body)?;
-            Request::Fingerprint { views, include_head, first_unsealed }
+            let (views, include_head, first_unsealed, unflushed) = decode_body(header, body)?;
+            Request::Fingerprint { views, include_head, first_unsealed, unflushed }
         }
         Kind::Changes => {
             let (view, after, range): (_, _, BlockRange) = decode_body(header, body)?;

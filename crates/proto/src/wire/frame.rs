@@ -533,8 +533,8 @@ pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
         Request::ResyncFetch { number } => builder.postcard(Kind::ResyncFetch, number),
         Request::ResyncEnd { number } => builder.postcard(Kind::ResyncEnd, number),
         Request::ClearDoubt => builder.end(Kind::ClearDoubt),
-        Request::Fingerprint { views, include_head, first_unsealed } => {
-            builder.postcard(Kind::Fingerprint, (views, include_head, first_unsealed))
+        Request::Fingerprint { views, include_head, first_unsealed, unflushed } => {
+            builder.postcard(Kind::Fingerprint, (views, include_head, first_unsealed, unflushed))
         }
         Request::MarkCompared => builder.end(Kind::MarkCompared),
         Request::Read { view, range, bypass_cache, source_process } => {

@@ -246,6 +246,8 @@ pub enum Request {
         include_head: bool,
         /// All generations below this one are sealed.
         first_unsealed: Generation,
+        /// The extents of which only the sealed views are included, as disjoint ranges in ascending order.
+        unflushed: Vec<Range<u32>>,
     },
     /// Records that all replicas of the branch on this drive have been compared with their peers. The reply
     /// is [`Reply::Done`], once the change is flushed.

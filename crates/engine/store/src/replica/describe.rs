@@ -23,6 +23,7 @@ use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Fingerprint, ManifestQuery, Reply, Request, Run, Scope, View, ViewEntry};
 use proto::{BlockRange, Generation, Generations, Refusal, Span, Time, Version};
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// A step ends with the extent that reaches this effort. Visiting a layer takes 1.
 const EFFORT_PER_STEP: usize = 8192;
@@ -143,13 +144,13 @@ impl Step<'_> {
                 }
                 self.manifest(replica, query)
             }
-            Request::Fingerprint { ref views, include_head, first_unsealed } => {
+            Request::Fingerprint { ref views, include_head, first_unsealed, ref unflushed } => {
                 let replica = disk.check_session(scope, false)?;
                 self.check_views(replica, views)?;
                 if include_head && !disk.records.branch_of(replica).head_is_view() {
                     return Err(Refusal::UnknownView);
                 }
-                self.fingerprint(replica, views, include_head, first_unsealed)
+                self.fingerprint(replica, views, include_head, first_unsealed, unflushed)
             }
             Request::Map { view, range } => {
                 let replica = disk.check_reader(scope, view, false)?;
@@ -230,6 +231,7 @@ impl Step<'_> {
         views: &Generations,
         include_head: bool,
         first_unsealed: Generation,
+        unflushed: &[Range<u32>],
     ) -> Option<Reply> {
         let disk = self.disk;
         let branch = disk.records.branch_of(replica);
@@ -244,6 +246,10 @@ impl Step<'_> {
             && let Some((extent, newest)) = chains.next()
         {
             self.effort += lister.list(extent, newest, &mut entries);
+            let nearest = unflushed.get(unflushed.partition_point(|range| range.end <= extent));
+            if nearest.is_some_and(|range| range.contains(&extent)) {
+                entries.retain(|entry| newest_generation(entry.view) < first_unsealed);
+            }
             // Only changes of the content count, because a resync may have stored the same blocks again.
             let mut previous = 0;
             for ViewEntry { view, hash, .. } in entries.drain(..) {

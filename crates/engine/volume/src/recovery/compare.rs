@@ -28,6 +28,7 @@ use proto::ChunkIndex;
 use proto::message::{Fingerprint, Request};
 use proto::work::Unit;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// The number of extents that background rounds may hash per tick: 4 GiB of data. A drive hashes on the
 /// thread that serves its guests.
@@ -280,15 +281,21 @@ impl Comparer {
         self.last_number += 1;
         let id = RoundId { chunk, number: self.last_number };
         self.rounds.insert(chunk, Round { id, queried, fingerprints: BTreeMap::new(), overtaken: false });
-        let views = &cx.attached.views;
-        let request = Request::Fingerprint {
-            views: views.retained.below(cx.generation),
-            include_head: views.has_volume,
-            first_unsealed: views.first_unsealed(),
-        };
+        let request = fingerprint_request(cx, Vec::new());
         for slot in queried.iter() {
             cx.call_replica(chunk, slot, Purpose::Compare(id, slot), request.clone());
         }
+    }
+}
+
+/// The request for a fingerprint of all views, except for the unsealed views of the `unflushed` extents.
+pub(super) fn fingerprint_request(cx: &Context, unflushed: Vec<Range<u32>>) -> Request {
+    let views = &cx.attached.views;
+    Request::Fingerprint {
+        views: views.retained.below(cx.generation),
+        include_head: views.has_volume,
+        first_unsealed: views.first_unsealed(),
+        unflushed,
     }
 }
 

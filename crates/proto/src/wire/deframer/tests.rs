@@ -187,7 +187,12 @@ fn request_of() -> impl Strategy<Value = Request> {
             replicas: vec![(ChunkIndex(chunk), Incarnation(incarnation))],
         }),
         (generations(), any::<bool>(), any::<u32>()).prop_map(|(views, include_head, first)| {
-            Request::Fingerprint { views, include_head, first_unsealed: Generation(first) }
+            Request::Fingerprint {
+                views,
+                include_head,
+                first_unsealed: Generation(first),
+                unflushed: vec![0..1, 2..first],
+            }
         }),
         (view(), range(), any::<bool>(), process()).prop_map(
             |(view, range, bypass_cache, source_process)| {

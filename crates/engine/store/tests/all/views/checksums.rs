@@ -124,8 +124,12 @@ fn manifests_and_fingerprints_have_the_reference_hashes_with_any_cache() {
                 replies
             };
             assert_eq!(ask(head_manifest()), [Reply::Manifest { entries: entries.clone(), end: 1 << 16 }]);
-            let replies =
-                ask(Request::Fingerprint { views: set(&[]), include_head: true, first_unsealed: g(1) });
+            let replies = ask(Request::Fingerprint {
+                views: set(&[]),
+                include_head: true,
+                first_unsealed: g(1),
+                unflushed: vec![],
+            });
             assert!(matches!(&replies[..], [Reply::Fingerprint(found)] if found.hash == fingerprint));
         }
     }

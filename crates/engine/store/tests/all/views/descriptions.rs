@@ -25,7 +25,7 @@ fn aged(history: u32) -> (Bench, Generations) {
 }
 
 fn fingerprint(views: &Generations) -> Request {
-    Request::Fingerprint { views: views.clone(), include_head: true, first_unsealed: g(1) }
+    Request::Fingerprint { views: views.clone(), include_head: true, first_unsealed: g(1), unflushed: vec![] }
 }
 
 /// Returns the reply to a request, and the work of each event with the I/O that follows it.
@@ -155,4 +155,19 @@ fn a_stale_replica_claims_its_old_views_until_an_unclean_mount() {
     assert_eq!(claimed(&bench), g(2));
     bench.restart(false);
     assert_eq!(claimed(&bench), g(0));
+}
+
+#[test]
+fn a_fingerprint_omits_only_the_unsealed_views_of_unflushed_extents() {
+    // Each extent changes in generations 1 and 2.
+    let (mut bench, views) = aged(2);
+    for (first_unsealed, omitted) in [(g(1), 6), (g(2), 3), (g(3), 0)] {
+        let unflushed = vec![0..1, 3..5];
+        let request =
+            Request::Fingerprint { views: views.clone(), include_head: true, first_unsealed, unflushed };
+        let (reply, _) = describe(&mut bench, request);
+        assert!(
+            matches!(reply, Reply::Fingerprint(found) if found.extents == u64::from(2 * EXTENTS - omitted))
+        );
+    }
 }

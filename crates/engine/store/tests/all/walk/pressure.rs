@@ -174,8 +174,12 @@ impl Run {
     /// Cuts the power in the middle of the background work. No view and no hash may change.
     fn crash(&mut self) {
         let views = self.snapshots.keys().copied().map(Generation).collect();
-        let request =
-            Request::Fingerprint { views, include_head: true, first_unsealed: Generation(self.generation) };
+        let request = Request::Fingerprint {
+            views,
+            include_head: true,
+            first_unsealed: Generation(self.generation),
+            unflushed: vec![],
+        };
         let hash = |run: &mut Run| match run.call(request.clone()) {
             Reply::Fingerprint(found) => found.hash,
             _ => 0,
