@@ -1288,6 +1288,9 @@ pub struct Drive {
     /// mounts. Empty until the first mount is confirmed.
     #[prost(message, repeated, tag = "4")]
     pub mounts: ::prost::alloc::vec::Vec<::proto::MountId>,
+    /// When the newest of those mounts was confirmed.
+    #[prost(uint64, optional, tag = "500")]
+    pub mounted_uptime_ms: ::core::option::Option<u64>,
     /// The drive's own mount history lacked the last confirmed mount, so it was restored from an image or copied and its
     /// replicas cannot be trusted. This is permanent.
     #[prost(bool, required, tag = "5")]

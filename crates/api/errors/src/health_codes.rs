@@ -17,6 +17,12 @@ health_codes! {
     /// trying. `blockctl alert list` shows the reason. Correct the target with `blockctl alert set`, or remove it.
     ALERT_UNDELIVERED "Alerts cannot be delivered"
 
+    /// All reachable replicas of these volumes have lost power, and a replica that may have newer writes is down. After
+    /// five minutes, or `down_out` if that is shorter, the volumes go on without it and keep every flushed write. They
+    /// keep waiting if the other replicas are no majority, are fewer than `min_in_sync`, or differ in flushed data.
+    /// Bring the host back then. If it is lost for good, run `blockctl recovery accept-loss --all`.
+    AWAITING_ABSENT_HOST "Volumes are waiting for a host after a power failure"
+
     /// A verification or a drill has found that an object in the repository is missing or corrupt, so these backups
     /// cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again with `--full`,
     /// and verify again. The warning ends when each of the backups has passed a verification or has been deleted.

@@ -21,6 +21,7 @@ use crate::core::membership::succession::Succession;
 use crate::core::placement::pacing::Pacing;
 use crate::core::placement::planner::Planner;
 use crate::core::placement::reservations::Reservations;
+use crate::core::recovery::absence::Differences;
 use crate::core::recovery::requests::InventoryRequests;
 use crate::core::recovery::verify::Verifications;
 use crate::core::schedules::scheduler::Scheduler;
@@ -121,6 +122,7 @@ pub(crate) struct Core {
     pub(crate) clocks: Clocks,
     pub(crate) uptime: Uptime,
     pub(super) verifications: Verifications,
+    pub(super) differences: Differences,
     pub(super) next_damage_check: Time,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
@@ -148,6 +150,7 @@ impl Core {
         self.reservations = Reservations::default();
         self.clocks = Clocks::default();
         self.verifications = Verifications::default();
+        self.differences = Differences::default();
         self.progress = Progress::default();
         self.inventory = InventoryRequests::default();
         self.watch.reset(state);

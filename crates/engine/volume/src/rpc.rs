@@ -113,6 +113,8 @@ pub(crate) enum MetaPurpose {
     Shrunk,
     /// Report that unflushed writes may have been lost.
     DataLoss,
+    /// Ask whether recovery may go on without the absent replicas.
+    AbsentReplicas,
 }
 
 #[derive(Clone, Debug, Default)]

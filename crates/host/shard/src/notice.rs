@@ -125,6 +125,7 @@ fn cause_code(cause: ChangeCause) -> &'static str {
         ChangeCause::TooSlow => "too-slow",
         ChangeCause::Promoted(_) => "promoted",
         ChangeCause::Removed => "removed",
+        ChangeCause::Absent => "absent",
         ChangeCause::Withdrawn => "withdrawn",
     }
 }

@@ -67,6 +67,7 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::Created { branch, epoch, .. }
         | MetaRequest::Sealed { branch, epoch, .. }
         | MetaRequest::IdleReport { branch, epoch, .. }
+        | MetaRequest::AbsentReplicas { branch, epoch, .. }
         | MetaRequest::NeedSpace { branch, epoch, .. }
         | MetaRequest::Flattened { branch, epoch, .. }
         | MetaRequest::Shrunk { branch, epoch, .. }

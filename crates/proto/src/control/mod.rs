@@ -76,6 +76,8 @@ pub enum ChangeCause {
     Removed,
     /// The session proposes the old members again, to settle a change whose outcome it does not know.
     Withdrawn,
+    /// The member has stayed down after all others lost power, and those agree on the flushed data.
+    Absent,
 }
 
 /// A proposed configuration for one chunk. metad refuses it if the chunk's configuration has changed in the
@@ -609,6 +611,16 @@ pub enum MetaRequest {
         /// Whether the session knows that no write has been sent in a later generation.
         is_unchanged: bool,
     },
+    /// Asks whether a recovering session may go on without the replicas that are absent after a power failure. The
+    /// response is [`MetaResponse::Ok`], or [`MetaRefusal::NotReady`] while the session must wait.
+    AbsentReplicas {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// Whether the session has found that the remaining replicas differ in flushed data.
+        survivors_differ: bool,
+    },
 }
 
 impl MetaRequest {
@@ -641,6 +653,14 @@ pub struct SessionSettings {
     pub wait_when_degraded: bool,
     /// Whether every write is flushed before it is acknowledged.
     pub write_through: bool,
+}
+
+impl SessionSettings {
+    /// Returns whether replicas in doubt on `survivors` nodes may go on without the rest of a chunk's `in_sync` nodes.
+    /// One node never suffices, because no comparison would show that it has lost flushed writes.
+    pub fn survivors_suffice(self, survivors: usize, in_sync: usize) -> bool {
+        survivors >= usize::from(self.min_in_sync) && survivors >= 2 && 2 * survivors > in_sync
+    }
 }
 
 /// Everything that a new session needs to start.

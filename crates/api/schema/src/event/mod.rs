@@ -296,6 +296,7 @@ pub fn cause_text(cause: ChangeCause) -> &'static str {
         ChangeCause::Reported => "its node reported a fault",
         ChangeCause::InDoubt => "its drive may have lost unflushed writes",
         ChangeCause::LostFlushed => "its drive lost writes that it had reported as flushed",
+        ChangeCause::Absent => "it stayed absent after a power failure, so unflushed writes may be lost",
         ChangeCause::TooSlow => "the replica is much slower than its peers",
         ChangeCause::Promoted(_) => "other replicas were promoted",
         ChangeCause::Removed => "the replica is no longer needed",

@@ -64,6 +64,7 @@ impl MetaState {
             path: path.to_owned(),
             capacity,
             mounts: Vec::new(),
+            mounted_uptime_ms: None,
             rolled_back: false,
             down: None,
             down_uptime_ms: 0,
@@ -188,8 +189,10 @@ impl Apply for DriveMounted {
         }
         // blockd may have been killed after the drive had grown, and before a heartbeat reported that.
         DriveGrown { drive: *id, capacity: *capacity }.apply(state, at);
+        let uptime_ms = state.uptime_ms();
         let drive = state.drives.get_mut(id).expect("just seen");
         confirm_mounts(drive, mounts);
+        drive.mounted_uptime_ms = Some(uptime_ms);
         drive.capacity = *capacity;
         drive.unknown = *unknown;
         path.clone_into(&mut drive.path);

@@ -64,7 +64,7 @@ impl Core {
         match status.filter(|s| s.serving && !s.failed && !state.drive_down(location.drive)) {
             None => Availability::Unreachable,
             Some(_) if m.state == MemberState::Stale => Availability::Resyncing,
-            Some(s) if s.in_doubt.contains(&branch) => Availability::InDoubt,
+            Some(s) if s.in_doubt.binary_search(&branch).is_ok() => Availability::InDoubt,
             Some(_) => Availability::Complete,
         }
     }

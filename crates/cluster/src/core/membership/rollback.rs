@@ -33,6 +33,7 @@ pub(crate) fn session_branch(request: &MetaRequest) -> Option<BranchId> {
         | MetaRequest::ReserveSpace { branch, .. }
         | MetaRequest::Flattened { branch, .. }
         | MetaRequest::WritesLost { branch, .. }
+        | MetaRequest::AbsentReplicas { branch, .. }
         | MetaRequest::Shrunk { branch, .. } => Some(*branch),
         _ => None,
     }

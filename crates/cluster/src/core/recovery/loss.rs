@@ -3,10 +3,9 @@
 use crate::core::calls::lookup::find_volume;
 use crate::core::commands::op::Op;
 use crate::core::leader::Core;
-use crate::core::membership::reports::Availability;
 use crate::state::MetaState;
 use crate::stored::LossAccept;
-use proto::{BranchId, Configuration};
+use proto::BranchId;
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeSet;
 
@@ -31,25 +30,10 @@ impl Core {
         let below = |b| state.levels_below(b).into_iter().map(|level| level.branch);
         let mut branches: BTreeSet<BranchId> =
             state.branches_of(volume).flat_map(|b| std::iter::once(b).chain(below(b))).collect();
-        branches.retain(|b| !of_another(b) && self.chunks_blocked_in_doubt(state, *b) > 0);
+        branches.retain(|b| !of_another(b) && self.doubt(state, *b).is_some_and(|doubt| doubt.has_absent()));
         if branches.is_empty() {
             return Err(AdminRefusal::NothingInDoubt { name });
         }
         Ok(LossAccept { volume, reason, branches: branches.into_iter().collect() }.into())
-    }
-
-    /// Counts the chunks that cannot be served because all reachable replicas lost power, and an unreachable
-    /// replica may have newer data.
-    fn chunks_blocked_in_doubt(&self, state: &MetaState, branch: BranchId) -> usize {
-        let waits = |config: &Configuration| {
-            let is = |availability: Availability| {
-                config.in_sync().any(|m| self.availability(state, branch, m) == availability)
-            };
-            // The drive must be marked down, not merely late with a heartbeat, so that loss is not accepted
-            // needlessly.
-            let unreachable = config.in_sync().any(|m| state.drive_down(m.location.drive));
-            is(Availability::InDoubt) && unreachable && !is(Availability::Complete)
-        };
-        state.chunks(branch).map_or(0, |all| all.iter().filter(|(_, config)| waits(config)).count())
     }
 }

@@ -12,6 +12,7 @@
 //! Read `restore.rs`, `inventory.rs`, `examine.rs`, `reconstruct.rs`, `history.rs`, `adopt.rs` and `labels.rs` in that order. See
 //! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
 
+pub(crate) mod absence;
 mod adopt;
 mod calls;
 pub mod damage;

@@ -135,6 +135,10 @@ impl Core {
         if marked.is_empty() {
             return false;
         }
+        // Clones and snapshot readers wait for the end of the doubt, even if the comparison cannot finish.
+        if self.doubt(state, branch).is_some_and(|doubt| doubt.is_ready()) {
+            return true;
+        }
         let layouts = || state.index().layouts.examples(branch);
         let copies = usize::from(state.branches()[&branch].class.copies());
         let in_doubt: BTreeMap<DriveId, bool> = self

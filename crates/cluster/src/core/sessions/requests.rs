@@ -164,6 +164,10 @@ impl Core {
                 });
                 self.respond_to_node(token, MetaResponse::Ok);
             }
+            MetaRequest::AbsentReplicas { branch, epoch, survivors_differ } => {
+                let response = self.decide_on_absent(state, branch, epoch, survivors_differ);
+                self.respond_to_node(token, response);
+            }
             MetaRequest::ReserveSpace { branch, job, bytes } => {
                 let response = self.reserve_space(state, branch, job, bytes);
                 self.respond_to_node(token, response);

@@ -706,6 +706,7 @@ impl Cause {
             ChangeCause::Promoted(n) => (5, n),
             ChangeCause::Removed => (6, 0),
             ChangeCause::Withdrawn => (7, 0),
+            ChangeCause::Absent => (8, 0),
         }
     }
 }

@@ -91,7 +91,7 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
         }
         StallCause::InDoubt => (
             format!("all reachable replicas may have lost writes, and those on {peers} are absent"),
-            "start the nodes that are down, or see blockctl recovery accept-loss".to_owned(),
+            "start the nodes that are down; blockctl status shows whether the wait ends by itself".to_owned(),
         ),
         StallCause::SnapshotUnavailable => (
             "no replica of the snapshot that it reads from responds".to_owned(),

@@ -64,6 +64,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     frozen_checks(state, &mut checks);
     checks.extend(crate::features::volumes::lost_data::checks(view));
     checks.extend(keys::missing_keys_check(state));
+    core.absence_checks(state, &mut checks);
     stall_checks(core, state, &mut checks);
     volume_checks(&totals, &mut checks);
     checks.extend(unreplicated_check(totals.unreplicated));

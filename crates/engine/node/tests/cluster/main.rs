@@ -4,6 +4,7 @@
 //! `cluster.write(1, 2, ..)` name the node first and the export second.
 #![expect(clippy::unwrap_used, reason = "a panic is how a test helper reports failure")]
 
+mod absent_host;
 mod attachments;
 mod busy_network;
 mod clones;

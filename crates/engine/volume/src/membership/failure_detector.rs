@@ -5,7 +5,8 @@
 //! shows that the fault is not the session's own: a majority of the copies still responds, or metad considers
 //! the drive down as well. Without this rule, a session that is cut off together with one replica would drop
 //! all others. Two copies have no majority, so a third node breaks the tie if metad does not. A node that is
-//! connected but does not serve the drive, as during a mount, is itself evidence.
+//! connected but does not serve the drive, as during a mount, is itself evidence. Replicas in doubt are evidence only
+//! once they have been compared as [`survivors`](crate::recovery::survivors).
 //!
 //! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
 //! Time during which the session's own process was suspended is never held against a drive. Neither is a
@@ -465,7 +466,7 @@ impl FailureDetector {
         }
 
         let cause = self.cause(cx, recovery, chunk, slot)?;
-        let Some(evidence) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+        let Some(evidence) = self.evidence(cx, recovery, chunk, slot, cause) else {
             self.sweep.lacks_evidence = true;
             // The response includes metad's list of down drives, which may supply the evidence.
             if cx.now >= cx.members.look_up_after {
@@ -473,6 +474,7 @@ impl FailureDetector {
             }
             return None;
         };
+        let cause = evidence.cause(cause);
         Some(Change { slot, state: Some(MemberState::Stale), cause, only_if_down: evidence.only_if_down() })
     }
 
@@ -497,12 +499,12 @@ impl FailureDetector {
             return if change.cause == ChangeCause::Reported { Verdict::Send } else { Verdict::Withdraw };
         };
         // If the drop relied on metad considering the drive down, metad would now refuse it forever.
-        let Some(evidence) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+        let Some(evidence) = self.evidence(cx, recovery, chunk, slot, cause) else {
             return if change.only_if_down.is_empty() { Verdict::Send } else { Verdict::Withdraw };
         };
 
         let change = &mut cx.members.proposal_mut(chunk).expect("checked above").change;
-        change.cause = cause;
+        change.cause = evidence.cause(cause);
         change.only_if_down = evidence.only_if_down();
         Verdict::Send
     }
@@ -512,14 +514,19 @@ impl FailureDetector {
         &self,
         cx: &Context,
         recovery: &Recovery,
-        chunk: &Chunk,
+        index: ChunkIndex,
         slot: Slot,
         cause: ChangeCause,
     ) -> Option<Evidence> {
+        let chunk = &cx.members[index];
         let silent_since = self.drives[chunk[slot].drive].silent_since;
         let long_silent =
             silent_since.is_some_and(|t| cx.now.since(t.max(self.resumed_at)) >= TIE_BREAK_AFTER);
-        evidence(cx, recovery, chunk, slot, cause, long_silent)
+        evidence(cx, recovery, chunk, slot, cause, long_silent).or_else(|| {
+            let suspect = &chunk[slot];
+            (cx.peers.is_absent(suspect.drive) && recovery.survivors.agree(cx, index))
+                .then_some(Evidence::SurvivorsAgree(suspect.location.drive))
+        })
     }
 
     /// Adopts the findings of a complete sweep. Returns true once some chunk has had only replicas in doubt reachable
@@ -615,13 +622,20 @@ enum Evidence {
     Witnessed,
     /// The drop is valid only if metad still considers this drive down when it commits the change.
     MarkedDown(DriveId),
+    /// Like `MarkedDown`, but all witnesses are in doubt, so the drop may give up unflushed writes.
+    SurvivorsAgree(DriveId),
 }
 
 impl Evidence {
+    /// The cause that metad records for a drop with this `symptom`.
+    fn cause(self, symptom: ChangeCause) -> ChangeCause {
+        if matches!(self, Evidence::SurvivorsAgree(_)) { ChangeCause::Absent } else { symptom }
+    }
+
     fn only_if_down(self) -> Vec<DriveId> {
         match self {
             Evidence::Witnessed => Vec::new(),
-            Evidence::MarkedDown(drive) => vec![drive],
+            Evidence::MarkedDown(drive) | Evidence::SurvivorsAgree(drive) => vec![drive],
         }
     }
 }

@@ -273,6 +273,11 @@ impl Peers {
         self.down.contains(&self[drive].id)
     }
 
+    /// Whether the drive does not respond, and metad considers it down too.
+    pub fn is_absent(&self, drive: DriveIx) -> bool {
+        !self.is_responsive(drive) && self.is_down(drive)
+    }
+
     /// Returns true, and restarts the timer, if the list of down drives is old enough to request it again.
     pub fn expire_down_list(&mut self, now: Time) -> bool {
         let expired = now.since(self.down_as_of) >= DOWN_LIST_LIFETIME;

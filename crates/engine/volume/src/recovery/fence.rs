@@ -8,6 +8,7 @@
 //! fence or been committed as stale under the new epoch. If a drive restarts or falls into doubt before then,
 //! its report is outdated, and all drives are fenced again under a new fence number.
 
+use super::survivors::Survivors;
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, Table};
 use crate::membership::chunk::Replica;
@@ -25,9 +26,9 @@ const REFUSED_RETRY: Span = Span::millis(200);
 const CONFIRM_AFTER: Span = Span::millis(100);
 
 #[derive(Clone, Debug, Default)]
-struct Fenced {
+pub(super) struct Fenced {
     /// The drive's complete response to the current fence. Its runs are kept in `runs`.
-    report: Option<FenceReport>,
+    pub report: Option<FenceReport>,
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
     /// The replicas that the drive has, in order.
@@ -38,6 +39,14 @@ struct Fenced {
     check_from: Option<ChunkIndex>,
     /// When the report becomes old enough to need a confirmation. `None` once it has been confirmed.
     confirm_at: Option<Time>,
+}
+
+impl Fenced {
+    /// The runs of one chunk. A drive reports its chunks in order.
+    pub fn runs_of(&self, chunk: ChunkIndex) -> &[ReportedRun] {
+        let rest = &self.runs[self.runs.partition_point(|run| run.chunk < chunk)..];
+        &rest[..rest.partition_point(|run| run.chunk == chunk)]
+    }
 }
 
 /// The outcome of [`Recovery::end_doubt`].
@@ -54,6 +63,7 @@ pub(crate) struct Recovery {
     /// How often recovery has restarted. The current fence has this number plus one.
     restarts: u32,
     drives: Table<DriveIx, Fenced>,
+    pub survivors: Survivors,
     /// According to the current reports, no replica of an earlier chunk is outvoted.
     outvoted_from: ChunkIndex,
     /// The guests had the volume open under the previous session.
@@ -191,6 +201,7 @@ impl Recovery {
 
         // A majority is not enough: a skipped replica may hold a write that the others lack, and be read later.
         cx.peers.drives().for_each(|drive| self.send_fence(cx, drive));
+        self.survivors.advance(cx, &self.drives);
         if cx.members.required_drives().any(|drive| self.report(drive).is_none()) {
             return false;
         }
@@ -247,9 +258,10 @@ impl Recovery {
         // must not advance the next plan.
         self.restarts += 1;
         self.discard_reports();
-        use Purpose::{ConfirmReport, EndDoubt, Fence, Flush, Reconcile};
-        cx.rpc
-            .cancel(|call| matches!(call.purpose, Fence | Reconcile(..) | Flush | EndDoubt | ConfirmReport));
+        use Purpose::{Compare, ConfirmReport, EndDoubt, Fence, Flush, Reconcile};
+        cx.rpc.cancel(|call| {
+            matches!(call.purpose, Fence | Compare(..) | Reconcile(..) | Flush | EndDoubt | ConfirmReport)
+        });
 
         cx.members.forgive_out_of_space();
         cx.enter(Phase::Fencing);
@@ -258,6 +270,7 @@ impl Recovery {
 
     pub fn discard_reports(&mut self) {
         self.drives = Table::default();
+        self.survivors = Survivors::default();
         self.outvoted_from = ChunkIndex(0);
     }
 

@@ -2,6 +2,7 @@
 //!
 //! - [`fence`] and [`reconcile`] run once, before a new session serves. They lock out the previous session
 //!   and resolve the writes that it left unfinished.
+//! - [`survivors`] lets them go on without a replica that stays absent after a power failure.
 //! - [`compare`] finds replicas whose drive has lost flushed writes, after an unclean mount.
 //! - [`resync`] brings a stale or new replica up to date while the session serves.
 //! - [`survey`] finds the empty chunks, for which both of these have nothing to do.
@@ -13,3 +14,4 @@ pub(crate) mod reconcile;
 pub(crate) mod repair;
 pub(crate) mod resync;
 pub(crate) mod survey;
+pub(crate) mod survivors;

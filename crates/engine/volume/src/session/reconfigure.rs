@@ -11,6 +11,7 @@ use crate::membership::chunk::Chunk;
 use crate::membership::failure_detector::{Verdict, abandon_call};
 use crate::membership::{Change, MAX_UNDECIDED, METAD_BATCH};
 use crate::recovery::resync::{Action, AfterRefusal, Attempt, Step, end_doubt_if_resynced};
+use crate::recovery::survivors::has_absent_and_doubt;
 use crate::rpc::{AttemptId, MetaPurpose, Token};
 use proto::bugs::Bug;
 use proto::control::{ChangeCause, MetaRequest, MetaResponse, SessionSettings};
@@ -214,11 +215,17 @@ impl Session {
             // The next session's recovery determines whether anything is lost. More replicas may be back by
             // then.
             self.end(CloseReason::Aborted);
+        } else if (Phase::Reconciling..Phase::Serving).contains(&self.cx.phase)
+            && self.detector.lacks_evidence()
+            && has_absent_and_doubt(&self.cx)
+        {
+            // A drive has gone down since its report. The others can be compared without it only from new reports.
+            self.restart_recovery();
         }
     }
 
     fn drop_if_failed(&mut self, chunk: ChunkIndex, drive: DriveIx, dropped: &mut Dropped) {
-        use ChangeCause::{Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
+        use ChangeCause::{Absent, Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
         let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
         let cause = change.cause;
 
@@ -229,7 +236,7 @@ impl Session {
             self.detector.begin_holdoff(self.cx.now, drive);
         }
 
-        let rank = [Disconnected, Timeout, Reported, InDoubt, LostFlushed, TooSlow]
+        let rank = [Disconnected, Timeout, Reported, InDoubt, LostFlushed, TooSlow, Absent]
             .iter()
             .position(|other| *other == cause);
         dropped.entry((drive, rank)).or_insert((0, cause)).0 += 1;

@@ -145,6 +145,9 @@ impl Session {
                 cx.peers.end_doubt(drive);
                 cx.dirty = true;
             }
+            (Purpose::Compare(round, slot), Reply::Fingerprint(fingerprint)) if cx.is_recovering() => {
+                self.recovery.survivors.received(round.chunk, slot, fingerprint.hash)
+            }
             (Purpose::Compare(round, slot), Reply::Fingerprint(fingerprint)) => {
                 self.comparer.received(cx, round, slot, fingerprint)
             }
@@ -402,6 +405,7 @@ impl Session {
             MetaPurpose::IdleReport => {}
             MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
             MetaPurpose::Shrunk => self.jobs.shrink().into_iter().for_each(|shrink| shrink.report_ended(now)),
+            MetaPurpose::AbsentReplicas => self.recovery.survivors.answered(&self.cx, token, is_ok),
             MetaPurpose::DataLoss => self.recovery.loss_report_ended(now, is_ok),
         }
     }

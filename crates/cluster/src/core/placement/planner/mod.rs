@@ -565,7 +565,7 @@ impl Core {
         if row.pending_placement().is_some() || to_seal || job || ordered {
             return true;
         }
-        layouts_in_need(state, branch, conditions).into_values().flatten().any(|(c, _)| {
+        let can_heal = layouts_in_need(state, branch, conditions).into_values().flatten().any(|(c, _)| {
             let chunk = ChunkAssessment::of(&c, row.class.copies(), conditions);
             let can_resync = c.members.iter().any(|m| {
                 m.state == MemberState::Stale
@@ -578,7 +578,9 @@ impl Core {
                 || chunk.oversized
                 || chunk.reassignment.is_some()
                 || (chunk.missing && chunk.may_grow() && room())
-        })
+        });
+        // A session that can only wait would take the place of one that can recover its branch.
+        can_heal && self.doubt(state, branch).is_none_or(|doubt| doubt.is_ready() || !doubt.has_absent())
     }
 
     /// Assigns a node to run a maintenance session, unless the current assignee still has time to attach.

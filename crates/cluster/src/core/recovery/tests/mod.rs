@@ -1,5 +1,6 @@
 //! Tests of recovery.
 
+mod absence;
 pub(crate) mod restore;
 mod restore_costs;
 mod stale;

@@ -290,6 +290,8 @@ impl Metad {
                 MetaResponse::Ok
             }
             MetaRequest::ReserveSpace { .. } | MetaRequest::IdleReport { .. } => MetaResponse::Ok,
+            // The wait for an absent node never ends.
+            MetaRequest::AbsentReplicas { .. } => MetaResponse::Refused(MetaRefusal::NotReady),
             // There is no trash that could give way.
             MetaRequest::NeedSpace { .. } => MetaResponse::Refused(MetaRefusal::NoSpace),
             other => panic!("unexpected request from a session: {other:?}"),

@@ -105,6 +105,7 @@ fn classify(code: &str) -> (Area, Rank) {
         | health_codes::VOLUME_SINGLE_COPY
         | health_codes::VOLUME_DEGRADED
         | health_codes::VOLUME_FROZEN
+        | health_codes::AWAITING_ABSENT_HOST
         | health_codes::REPLICA_UNCOMPARED => (Area::Volumes, Rank::Symptom),
         _ => {
             let area = match code.split('_').next().unwrap_or_default() {

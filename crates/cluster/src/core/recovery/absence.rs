@@ -1,0 +1,190 @@
+//! The wait for a host that stays off after a power failure (`docs/internals/consistency.md#a-host-that-stays-off`).
+//!
+//! A session lasts only seconds if its client gives up, so the leader times the wait. It derives the start from the
+//! rows of the drives and nodes. A change of leader therefore continues the wait, and another power failure restarts it.
+
+use crate::core::leader::Core;
+use crate::core::membership::reports::Availability;
+use crate::state::MetaState;
+use errors::health_codes;
+use proto::control::{MetaRefusal, MetaResponse};
+use proto::text::{abbreviate, count as counted};
+use proto::{BranchId, DriveId, Epoch, NodeId, Span};
+use schema::v1::{Health, HealthCheck, ProblemSubject};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How much later than the others a host may boot without being left behind, or `down_out` if that is shorter.
+const ABSENCE_WAIT: Span = Span::secs(300);
+
+/// The branches whose survivors differ, each with the start of the wait in which a session found that. A new leader
+/// learns it again from another comparison.
+#[derive(Debug, Default)]
+pub(crate) struct Differences(BTreeMap<BranchId, u64>);
+
+/// What happens next to a branch in doubt.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Outlook {
+    /// Only an absent host or an administrator can help, because a drive has lost flushed data.
+    SurvivorsDiffer,
+    /// The same, because too few replicas of some chunk are left.
+    TooFewSurvivors,
+    Waiting,
+    /// A session can recover the branch.
+    Ready,
+}
+
+/// The state of a branch in which all reachable in-sync replicas of some chunk are in doubt.
+pub(crate) struct Doubt {
+    outlook: Outlook,
+    /// The nodes on which such a chunk has an in-sync replica that is marked down.
+    absent: BTreeSet<NodeId>,
+    /// The uptime at which the wait began, or 0 if no replica is down.
+    since_ms: u64,
+    /// The rest of the wait.
+    left_ms: u64,
+}
+
+impl Doubt {
+    pub(crate) fn is_ready(&self) -> bool {
+        self.outlook == Outlook::Ready
+    }
+
+    pub(crate) fn has_absent(&self) -> bool {
+        !self.absent.is_empty()
+    }
+}
+
+impl Core {
+    /// Returns `None` unless all reachable in-sync replicas of some chunk of the branch are in doubt.
+    ///
+    /// The outlook covers the whole branch. Giving up a replica of one chunk gains nothing while another chunk blocks it.
+    pub(crate) fn doubt(&self, state: &MetaState, branch: BranchId) -> Option<Doubt> {
+        let row = state.branches().get(&branch)?;
+        let mut is_in_doubt = false;
+        let mut all_report = true;
+        let mut suffice = true;
+        let mut absent = BTreeSet::new();
+        let mut since: Option<u64> = None;
+        for config in state.index().layouts.examples(branch).filter(|config| config.number.0 > 0) {
+            let up = || config.in_sync().filter(|member| !state.drive_down(member.location.drive));
+            let down = || config.in_sync().filter(|member| state.drive_down(member.location.drive));
+            let has =
+                |wanted: Availability| up().any(|member| self.availability(state, branch, member) == wanted);
+            let has_complete = has(Availability::Complete);
+            all_report &= !has(Availability::Unreachable);
+            if !has_complete && has(Availability::InDoubt) {
+                is_in_doubt = true;
+                absent.extend(down().map(|member| member.location.node));
+            }
+            if down().next().is_some() {
+                since = config
+                    .in_sync()
+                    .map(|member| last_change_ms(state, member.location.drive))
+                    .max()
+                    .max(since);
+                let survivors = BTreeSet::from_iter(up().map(|member| member.location.node));
+                let in_sync = BTreeSet::from_iter(config.in_sync().map(|member| member.location.node));
+                suffice &=
+                    has_complete || row.session_settings().survivors_suffice(survivors.len(), in_sync.len());
+            }
+        }
+
+        let wait_ms = state.settings().down_out_ms.min(ABSENCE_WAIT.as_millis());
+        let left_ms = since.map_or(0, |since| (since + wait_ms).saturating_sub(self.uptime_ms()));
+        let since_ms = since.unwrap_or(0);
+        let outlook = if row.loss_accepted {
+            Outlook::Ready
+        } else if !suffice {
+            Outlook::TooFewSurvivors
+        } else if !absent.is_empty() && self.differences.0.get(&branch) == Some(&since_ms) {
+            Outlook::SurvivorsDiffer
+        } else if !all_report || left_ms > 0 {
+            Outlook::Waiting
+        } else {
+            Outlook::Ready
+        };
+        is_in_doubt.then_some(Doubt { outlook, absent, since_ms, left_ms })
+    }
+
+    /// Returns the branches that cannot be served because they are in doubt and a replica is absent.
+    pub(crate) fn blocked_by_absence(&self, state: &MetaState) -> Vec<(BranchId, Doubt)> {
+        if state.drives_down().is_empty() {
+            return Vec::new();
+        }
+        let reported =
+            BTreeSet::from_iter(self.serving_drives(state).flat_map(|drive| &drive.in_doubt).copied());
+        let unfrozen = reported.into_iter().filter(|&branch| !state.is_frozen(branch));
+        unfrozen
+            .filter_map(|branch| Some((branch, self.doubt(state, branch).filter(Doubt::has_absent)?)))
+            .collect()
+    }
+
+    /// Tells a session whether it may go on without the absent replicas.
+    pub(crate) fn decide_on_absent(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        epoch: Epoch,
+        survivors_differ: bool,
+    ) -> MetaResponse {
+        let is_current = state.branches().get(&branch).is_some_and(|row| row.epoch == epoch);
+        if is_current && let Some(doubt) = self.doubt(state, branch).filter(Doubt::has_absent) {
+            if survivors_differ {
+                self.differences.0.insert(branch, doubt.since_ms);
+            } else if doubt.is_ready() {
+                return MetaResponse::Ok;
+            }
+        }
+        MetaResponse::Refused(MetaRefusal::NotReady)
+    }
+
+    /// Adds one check for each node that volumes wait for. It describes those with the worst outlook.
+    pub(crate) fn absence_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        let blocked = self.blocked_by_absence(state);
+        for node in BTreeSet::from_iter(blocked.iter().flat_map(|(_, doubt)| &doubt.absent).copied()) {
+            let waiting = || blocked.iter().filter(|(_, doubt)| doubt.absent.contains(&node));
+            let Some(outlook) = waiting().map(|(_, doubt)| doubt.outlook).min() else { continue };
+            let left_ms = waiting().map(|(_, doubt)| doubt.left_ms).max().unwrap_or(0);
+            let worst = waiting().filter(|(_, doubt)| doubt.outlook == outlook);
+            let volumes = abbreviate(&Vec::from_iter(worst.map(|(branch, _)| state.branch_name(*branch))));
+
+            let name = state.node_name(node);
+            let start = format!("bring {name} and its drives back");
+            let by_hand =
+                format!("{start}; if they are lost for good, run blockctl recovery accept-loss --all");
+            let (reason, action) = match outlook {
+                Outlook::SurvivorsDiffer => {
+                    (format!("another drive has lost flushed data of {volumes}"), by_hand)
+                }
+                Outlook::TooFewSurvivors => (format!("too few replicas of {volumes} are left"), by_hand),
+                Outlook::Waiting => (
+                    format!("recovery of {volumes} goes on without them in {} s", left_ms.div_ceil(1000)),
+                    format!("{start}, or wait"),
+                ),
+                Outlook::Ready => (
+                    format!("recovery of {volumes} is going on without them"),
+                    "wait until the other replicas have been compared".to_owned(),
+                ),
+            };
+            let count = counted(waiting().count(), "volume");
+            let text = format!("{count} waiting for replicas on node {name} after a power failure: {reason}");
+            let check = HealthCheck::warning(health_codes::AWAITING_ABSENT_HOST, text, action);
+            checks.push(HealthCheck {
+                health: Health::Err.into(),
+                ..check.about(ProblemSubject::of_node(node))
+            });
+        }
+    }
+}
+
+/// Returns the uptime at which the drive went down or, if it is up, was mounted.
+fn last_change_ms(state: &MetaState, drive: DriveId) -> u64 {
+    let Some(row) = state.drives().get(&drive) else { return 0 };
+    if row.down.is_some() {
+        return row.down_uptime_ms;
+    }
+    match state.nodes().get(&row.node) {
+        Some(node) if node.down.is_some() => node.down_uptime_ms,
+        _ => row.mounted_uptime_ms.unwrap_or(0),
+    }
+}

@@ -1,0 +1,54 @@
+//! The leader's wait for a host that stays off after a power failure.
+
+use crate::testing::fleet::Fleet;
+use errors::health_codes;
+use proto::{BranchId, Span};
+use schema::v1;
+
+/// Cuts the power of all three nodes, and starts the `survivors` with the `branches` in doubt.
+fn cut_power(fleet: &mut Fleet, survivors: &[u32], branches: &[BranchId]) {
+    (1..=3).for_each(|node| fleet.kill(node));
+    for &node in survivors {
+        fleet.node_mut(node).in_doubt = branches.to_vec();
+        fleet.start(node);
+    }
+    fleet.restart_metads();
+}
+
+fn check_after(fleet: &mut Fleet, secs: u64) -> v1::HealthCheck {
+    fleet.run(Span::secs(secs));
+    let mut checks = fleet.status().checks.into_iter();
+    checks.find(|check| check.code == health_codes::AWAITING_ABSENT_HOST).expect("a volume waits")
+}
+
+#[test]
+fn another_power_failure_restarts_the_wait_and_another_leader_does_not() {
+    let (mut fleet, branch) = Fleet::with_volume(3, 32);
+    for _ in 0..2 {
+        cut_power(&mut fleet, &[1, 2], &[branch]);
+        assert!(check_after(&mut fleet, 280).text.contains("goes on without them in"));
+    }
+    fleet.change_leader();
+    assert!(check_after(&mut fleet, 100).text.contains("is going on without them"));
+}
+
+#[test]
+fn a_single_survivor_needs_an_administrator() {
+    let (mut fleet, branch) = Fleet::with_volume(3, 32);
+    cut_power(&mut fleet, &[1], &[branch]);
+    let check = check_after(&mut fleet, 400);
+    assert!(
+        check.text.contains("too few replicas of v") && check.action.contains("accept-loss"),
+        "{check:?}"
+    );
+}
+
+#[test]
+fn survivors_must_be_several_nodes_a_majority_and_the_minimum() {
+    let suffice = |(survivors, in_sync, min_in_sync): (usize, usize, u8)| {
+        proto::control::SessionSettings { min_in_sync, ..Default::default() }
+            .survivors_suffice(survivors, in_sync)
+    };
+    assert_eq!([(2, 3, 2), (3, 4, 2), (3, 5, 3)].map(suffice), [true; 3]);
+    assert_eq!([(1, 1, 1), (1, 2, 1), (2, 4, 2), (2, 3, 3)].map(suffice), [false; 4]);
+}

@@ -1,0 +1,138 @@
+//! A power failure after which node 3 stays off. See `docs/internals/consistency.md#a-host-that-stays-off`.
+
+use super::*;
+use schema::{rpc, v1};
+
+const EXTENT: u64 = 65_536;
+const WAIT: Span = Span::secs(20);
+/// Longer than the wait and the recovery together.
+const LONG: Span = Span::secs(40);
+
+/// Returns a volume on nodes 1 to 3 that is open as export 1 on the last node. Its first block holds ones.
+fn with_data(nodes: u32) -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_nodes_and_volume(nodes, 2);
+    cluster.metad.set(Setting::DownOut(WAIT.as_millis()));
+    cluster.open(nodes, 1, "v");
+    write_durably(&mut cluster, nodes, 1);
+    (cluster, branch)
+}
+
+/// Fills the first block, flushes it, and lets the drives store the durable watermark.
+fn write_durably(cluster: &mut Cluster, node: u32, fill: u8) {
+    cluster.write(node, 1, 0, &[fill; 4096]);
+    cluster.execute(node, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+    cluster.run(Span::secs(60));
+}
+
+fn cut_power(cluster: &mut Cluster) {
+    (1..=3).for_each(|node| cluster.power_off(node));
+    (1..=2).for_each(|node| cluster.start(node));
+}
+
+/// Returns a cluster after the power failure, in which node 1 has lost the flushed twos of the first block and of `v@s`.
+fn with_lying_survivor() -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_data(3);
+    cluster.host(1).media[0].ignore_flushes();
+    write_durably(&mut cluster, 3, 2);
+    take_snapshot(&mut cluster, branch, "s");
+    cluster.host(1).media[0].power_loss(&mut |_| 0);
+    cluster.host(1).media[0].honor_flushes();
+    cut_power(&mut cluster);
+    cluster.run(LONG);
+    (cluster, branch)
+}
+
+/// Returns the number of chunks that have an in-sync replica on node 3.
+fn chunks_awaiting(cluster: &Cluster, branch: BranchId) -> usize {
+    let chunks = cluster.metad.chunks(branch);
+    chunks.iter().filter(|chunk| chunk.member(drive_of(3)).is_some_and(proto::Member::in_sync)).count()
+}
+
+fn problem(cluster: &mut Cluster) -> Option<String> {
+    let checks = cluster.metad.call(rpc::Status, v1::StatusRequest {}).checks;
+    checks.into_iter().find(|check| check.code == "AWAITING_ABSENT_HOST").map(|check| check.text)
+}
+
+#[track_caller]
+fn assert_heals_with(cluster: &mut Cluster, branch: BranchId, fill: u8) {
+    cluster.run(LONG);
+    wait_healthy(cluster, branch);
+    assert_replicas_equal(cluster, branch, &[1, 2, 3]);
+    cluster.open(1, 9, "v");
+    assert_eq!(cluster.read(1, 9, 0, 4096), [fill; 4096]);
+}
+
+#[test]
+fn survivors_that_differ_only_in_unflushed_writes_go_on_after_the_wait() {
+    let (mut cluster, branch) = with_data(3);
+    cluster.write(3, 1, EXTENT, &[2; 4096]);
+    cluster.host(1).media[0].power_loss(&mut |_| 0);
+    cluster.host(2).media[0].persist_completed();
+    cut_power(&mut cluster);
+    cluster.request_open(1, 2, "v");
+    cluster.run(Span::secs(15));
+    assert!(cluster.is_refused(2));
+    assert_eq!(chunks_awaiting(&cluster, branch), 2);
+    assert!(problem(&mut cluster).unwrap().contains("node n3"));
+
+    cluster.run(LONG);
+    assert_eq!((chunks_awaiting(&cluster, branch), problem(&mut cluster)), (0, None));
+    cluster.open(1, 3, "v");
+    assert_eq!(cluster.read(1, 3, 0, 4096), [1; 4096]);
+    cluster.write(1, 3, 0, &[3; 4096]);
+    cluster.start(3);
+    assert_heals_with(&mut cluster, branch, 3);
+}
+
+#[test]
+fn a_surviving_guest_gets_errors() {
+    let (mut cluster, branch) = with_data(4);
+    cluster.write(4, 1, EXTENT, &[2; 4096]);
+    cut_power(&mut cluster);
+    cluster.wait_for(LONG, |cluster| cluster.is_broken(1));
+    assert_eq!(chunks_awaiting(&cluster, branch), 0);
+    cluster.open(4, 2, "v");
+    assert_eq!(cluster.read(4, 2, 0, 4096), [1; 4096]);
+}
+
+#[test]
+fn the_host_may_return_or_the_power_fail_again_just_after_the_drop() {
+    for fails_again in [false, true] {
+        let (mut cluster, branch) = with_data(3);
+        cluster.write(3, 1, EXTENT, &[2; 4096]);
+        let epoch = cluster.metad.epoch(branch);
+        cut_power(&mut cluster);
+        cluster.wait_for(LONG, |cluster| chunks_awaiting(cluster, branch) == 0);
+        if fails_again {
+            (1..=2).for_each(|node| cluster.power_off(node));
+            (1..=2).for_each(|node| cluster.start(node));
+        }
+        cluster.start(3);
+        cluster.wait_for(LONG, |cluster| {
+            cluster.metad.branch(branch).superseded(NodeId(3), Some(epoch)).is_some()
+        });
+        assert_heals_with(&mut cluster, branch, 1);
+    }
+}
+
+#[test]
+fn lost_flushed_data_keeps_the_volume_waiting_for_the_host() {
+    let (mut cluster, branch) = with_lying_survivor();
+    assert_eq!(chunks_awaiting(&cluster, branch), 2);
+    assert!(problem(&mut cluster).unwrap().contains("has lost flushed data of v"));
+    cluster.start(3);
+    assert_heals_with(&mut cluster, branch, 2);
+}
+
+#[test]
+fn a_guest_takes_over_the_recovery_of_a_volume_with_many_batches() {
+    let (mut cluster, branch) = with_volume(400);
+    cluster.metad.set(Setting::DownOut(WAIT.as_millis()));
+    cluster.open(3, 1, "v");
+    write_durably(&mut cluster, 3, 1);
+    cut_power(&mut cluster);
+    cluster.wait_for(LONG, |cluster| !cluster.metad.state.index().unhealthy.is_empty());
+    cluster.open(2, 2, "v");
+    assert_eq!(chunks_awaiting(&cluster, branch), 0);
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+}

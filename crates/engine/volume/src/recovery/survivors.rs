@@ -1,0 +1,224 @@
+//! Lets recovery go on without a replica that stays absent after all others have lost power
+//! (`docs/internals/consistency.md#a-host-that-stays-off`).
+//!
+//! The *survivors* of a chunk are its in-sync replicas that respond. Once metad has ended the wait, their flushed data
+//! is compared. Their agreement is the evidence with which the failure detector drops the absent replica.
+//!
+//! Invariants:
+//!
+//! - Nothing is written before the drop, so a replica that returns finds the survivors as the power failure left them.
+//! - The findings rest on the current fence reports, and are discarded with them.
+//! - After the first difference, no agreement counts as evidence.
+
+use super::compare::fingerprint_request;
+use super::fence::Fenced;
+use crate::context::{Context, Phase};
+use crate::index::{DriveIx, Slot, SlotSet, Table};
+use crate::membership::chunk::Chunk;
+use crate::rpc::{MetaPurpose, Purpose, RoundId, Token};
+use proto::control::MetaRequest;
+use proto::work::Unit;
+use proto::{ChunkIndex, Span, Time};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// The most chunks that are compared at once. The drops of each batch are committed right away, and so outlast the session,
+/// which ends after a few seconds if its client gives up.
+const BATCH: usize = 32;
+/// The most comparisons that one step begins.
+const BEGUN_PER_STEP: usize = 64;
+/// The interval at which metad is asked whether the wait is over.
+const ASK_INTERVAL: Span = Span::secs(1);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Survivors {
+    /// The outstanding question to metad.
+    question: Option<Token>,
+    ask_after: Time,
+    /// According to metad's latest response, the wait is over.
+    permitted: bool,
+    /// The next chunk to examine.
+    next: ChunkIndex,
+    /// For each chunk that is being compared, the hash of each survivor once it has arrived.
+    batch: BTreeMap<ChunkIndex, BTreeMap<Slot, Option<u64>>>,
+    /// The replicas that were found to have the same flushed data.
+    agreed: BTreeMap<ChunkIndex, SlotSet>,
+    /// The survivors of some chunk differ, so a drive has lost flushed data.
+    differ: bool,
+}
+
+impl Survivors {
+    /// Whether enough of the chunk's survivors agree to drop its absent replicas.
+    pub fn agree(&self, cx: &Context, index: ChunkIndex) -> bool {
+        let Some(&agreed) = self.agreed.get(&index) else { return false };
+        let chunk = &cx.members[index];
+        cx.phase == Phase::Fencing
+            && self.permitted
+            && !self.differ
+            && suffice(cx, chunk, agreed & survivors_of(cx, chunk))
+    }
+
+    /// Asks metad and compares, if recovery waits only for absent drives.
+    pub(super) fn advance(&mut self, cx: &mut Context, drives: &Table<DriveIx, Fenced>) {
+        let has_reported = |drive: DriveIx| drives[drive].report.is_some() && cx.peers.is_responsive(drive);
+        let is_blocked = has_absent_and_doubt(cx)
+            && cx.members.required_drives().all(|drive| has_reported(drive) || cx.peers.is_absent(drive));
+        if !is_blocked {
+            // A drive that returns and fails again gets a new wait.
+            self.permitted = false;
+            self.question = None;
+            return;
+        }
+
+        if self.question.is_none() && cx.now >= self.ask_after {
+            let request = MetaRequest::AbsentReplicas {
+                branch: cx.branch,
+                epoch: cx.epoch,
+                survivors_differ: self.differ,
+            };
+            self.question = Some(cx.call_metad(MetaPurpose::AbsentReplicas, request));
+        }
+        if self.permitted
+            && !self.differ
+            && self.fill_batch(cx, drives)
+            && !cx.rpc.calls().any(|(_, call)| matches!(call.purpose, Purpose::Compare(..)))
+        {
+            self.end_batch(cx);
+        }
+    }
+
+    /// Handles metad's response to the question.
+    pub fn answered(&mut self, cx: &Context, token: Token, permitted: bool) {
+        if self.question.take_if(|question| *question == token).is_none() {
+            return;
+        }
+        self.permitted = permitted;
+        self.ask_after = cx.now + ASK_INTERVAL;
+        // A chunk that the last pass has skipped may have other survivors by now.
+        if self.batch.is_empty() && self.next == cx.members.end() {
+            self.next = ChunkIndex(0);
+        }
+    }
+
+    /// Records the hash of a survivor's fingerprint.
+    pub fn received(&mut self, chunk: ChunkIndex, slot: Slot, hash: u64) {
+        if let Some(hashes) = self.batch.get_mut(&chunk) {
+            hashes.insert(slot, Some(hash));
+        }
+    }
+
+    /// Requests the fingerprints of further chunks. Returns false if this needs another step.
+    fn fill_batch(&mut self, cx: &mut Context, drives: &Table<DriveIx, Fenced>) -> bool {
+        while self.batch.len() < BATCH && self.next < cx.members.end() {
+            let index = self.next;
+            if !cx.steps.take(cx.now, 4) {
+                return false;
+            }
+
+            let chunk = &cx.members[index];
+            let survivors = survivors_of(cx, chunk);
+            let is_due = chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_absent(replica.drive))
+                && chunk.replicas(survivors).all(|replica| cx.peers.is_in_doubt(replica))
+                && suffice(cx, chunk, survivors)
+                && !self.agree(cx, index);
+            if is_due {
+                if !cx.steps.take_one_of(cx.now, BEGUN_PER_STEP) {
+                    return false;
+                }
+                self.compare(cx, drives, index, survivors);
+            }
+            self.next.0 += 1;
+        }
+        true
+    }
+
+    /// Requests the survivors' fingerprints without the extents that any of them has written above the durable watermark.
+    /// Even correct drives may differ in those.
+    fn compare(
+        &mut self,
+        cx: &mut Context,
+        drives: &Table<DriveIx, Fenced>,
+        chunk: ChunkIndex,
+        survivors: SlotSet,
+    ) {
+        let reports =
+            Vec::from_iter(cx.members[chunk].replicas(survivors).map(|replica| &drives[replica.drive]));
+        // A drive that has lost flushed writes has an old watermark too, so the highest one counts.
+        let watermarks = reports.iter().filter_map(|fenced| fenced.report.as_ref());
+        let durable = watermarks.map(|report| report.watermarks.durable).max().unwrap_or_default();
+
+        let mut unflushed = Vec::new();
+        for fenced in reports {
+            let runs = fenced.runs_of(chunk);
+            Unit::Item.count(runs.len());
+            // The next chunk waits for another step if this one has many runs.
+            cx.steps.take(cx.now, u32::try_from(runs.len()).unwrap_or(u32::MAX));
+            let recent = runs.iter().filter(|run| run.version > durable);
+            unflushed.extend(recent.map(|run| run.first..run.first.saturating_add(run.count)));
+        }
+
+        let request = fingerprint_request(cx, merge(unflushed));
+        // A serving session numbers its rounds from 1, so it ignores a late response to this one.
+        let round = RoundId { chunk, number: 0 };
+        for slot in survivors.iter() {
+            cx.call_replica(chunk, slot, Purpose::Compare(round, slot), request.clone());
+        }
+        self.batch.insert(chunk, survivors.iter().map(|slot| (slot, None)).collect());
+    }
+
+    /// Judges the batch after all its requests have ended, or repeats it if one of them has failed.
+    fn end_batch(&mut self, cx: &mut Context) {
+        let batch = std::mem::take(&mut self.batch);
+        let Some(&first) = batch.keys().next() else { return };
+        cx.dirty = true;
+
+        if batch.values().flat_map(BTreeMap::values).any(Option::is_none) {
+            self.next = first;
+        } else if batch.values().any(|hashes| hashes.values().min() != hashes.values().max()) {
+            self.differ = true;
+            self.ask_after = cx.now;
+        } else {
+            for (chunk, hashes) in batch {
+                self.agreed.insert(chunk, hashes.into_keys().collect());
+            }
+        }
+    }
+}
+
+/// Whether a required drive is absent while another one responds and is in doubt.
+pub(crate) fn has_absent_and_doubt(cx: &Context) -> bool {
+    cx.members.required_drives().any(|drive| cx.peers.is_absent(drive))
+        && cx.members.required_drives().any(|drive| cx.peers.is_responsive(drive) && cx.peers[drive].in_doubt)
+}
+
+fn survivors_of(cx: &Context, chunk: &Chunk) -> SlotSet {
+    chunk.select(chunk.intersection, |replica| cx.peers.is_responsive(replica.drive) && !replica.deficient)
+}
+
+fn suffice(cx: &Context, chunk: &Chunk, survivors: SlotSet) -> bool {
+    let nodes = |slots: SlotSet| chunk.node_count(slots) as usize;
+    cx.attached.settings.survivors_suffice(nodes(survivors), nodes(chunk.in_sync))
+}
+
+/// Sorts the ranges, and joins those that overlap or touch.
+fn merge(mut ranges: Vec<Range<u32>>) -> Vec<Range<u32>> {
+    ranges.sort_by_key(|range| range.start);
+    ranges.dedup_by(|next, kept| {
+        let touches = next.start <= kept.end;
+        if touches {
+            kept.end = kept.end.max(next.end);
+        }
+        touches
+    });
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_runs_of_several_reports_become_disjoint_ranges() {
+        assert_eq!(merge(vec![0..5, 9..10, 1..2, 5..7, 9..10]), [0..7, 9..10]);
+    }
+}
