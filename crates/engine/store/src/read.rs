@@ -146,8 +146,9 @@ impl Disk {
         if scope.epoch == READER_EPOCH {
             replica = self.check_replica(scope)?;
             readable = !resync && self.serves(replica, generation);
-            if readable && self.records.branch_of(replica).uncompared && !scope.accept_uncompared {
-                return Err(Refusal::Uncompared);
+            let branch = self.records.branch_of(replica);
+            if readable && branch.uncompared && !scope.accept_uncompared {
+                return Err(if branch.in_doubt { Refusal::InDoubt } else { Refusal::Uncompared });
             }
         } else {
             replica = self.check_session(scope, resync)?;

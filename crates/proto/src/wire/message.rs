@@ -40,7 +40,8 @@ pub struct Scope {
     /// The session's current watermarks.
     pub watermarks: Watermarks,
     /// A reader without a session has no other replica left, and accepts one that has not been compared since
-    /// an unclean mount. Otherwise such a replica refuses it with [`Refusal::Uncompared`].
+    /// an unclean mount. Otherwise such a replica refuses it with [`Refusal::Uncompared`], or with
+    /// [`Refusal::InDoubt`] if it is also in doubt.
     pub accept_uncompared: bool,
 }
 

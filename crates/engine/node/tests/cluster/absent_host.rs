@@ -136,3 +136,15 @@ fn a_guest_takes_over_the_recovery_of_a_volume_with_many_batches() {
     assert_eq!(chunks_awaiting(&cluster, branch), 0);
     assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
 }
+
+#[test]
+fn a_snapshot_is_not_read_from_survivors_in_doubt() {
+    let (mut cluster, _) = with_lying_survivor();
+    cluster.open(1, 2, "v@s");
+    let read = cluster.submit(1, 2, GuestOp::Read { offset: 0, len: 4096 });
+    cluster.run(Span::secs(15));
+    assert!(cluster.result(2, read).is_none());
+    cluster.start(3);
+    cluster.wait(2, read, LONG).unwrap();
+    assert_eq!(cluster.read(1, 2, 0, 4096), [2; 4096]);
+}

@@ -10,7 +10,7 @@
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
-use super::uncompared::{UncomparedChoice, agree};
+use super::uncompared::{Candidate, UncomparedChoice};
 use crate::index::{Arena, LookupId, SearchId};
 use crate::io::parts::{Part, ReadData, covers, to_parts};
 use crate::io::split::ChunkRange;
@@ -155,9 +155,7 @@ struct Segment {
     unknown: usize,
     bad: usize,
     /// The tried replicas that are uncompared, and that serve the range if no other one does.
-    uncompared: Vec<ReplicaLocation>,
-    /// The responses of such replicas in this round, no two of which agree.
-    unconfirmed: Vec<(ReplicaLocation, Vec<Part>)>,
+    uncompared: Vec<Candidate>,
     /// The blocks were corrupt on all in-sync replicas in the previous round.
     was_bad: bool,
 }
@@ -384,8 +382,10 @@ impl Chain {
                 }
                 self.try_next_replica(Segment { unknown, ..segment }, location);
             }
-            Reply::Refused { refusal: Refusal::Uncompared, .. } if !segment.tried.contains(&location) => {
-                segment.uncompared.push(location);
+            Reply::Refused { refusal: refusal @ (Refusal::Uncompared | Refusal::InDoubt), .. }
+                if !segment.tried.contains(&location) =>
+            {
+                segment.uncompared.push(Candidate { location, in_doubt: refusal == Refusal::InDoubt });
                 self.try_next_replica(segment, location);
             }
             Reply::Refused { refusal: Refusal::BaseViewDeleted, .. } => self.fail(&segment),
@@ -531,7 +531,7 @@ impl Chain {
             .filter(|member| self.connected.contains(&member.location.node))
             .min_by_key(|member| (member.location.node != self.local_node, !member.in_sync()))
             .map(|member| member.location);
-        segment.uncompared.retain(|location| self.connected.contains(&location.node));
+        segment.uncompared.retain(|candidate| self.connected.contains(&candidate.location.node));
         let last_choice = match next {
             Some(_) => None,
             None => self.uncompared.choose(self.now, configuration, &mut segment.uncompared),

@@ -2,8 +2,10 @@
 //!
 //! A reader without a session cannot find out which of them has lost flushed writes. metad starts a session that
 //! compares them, so the reader waits for that. The wait is limited, because an absent peer or a metad without a
-//! quorum can prevent the comparison, and a large volume takes longer. After the wait, the reader accepts only blocks
-//! on which two replicas [agree].
+//! quorum can prevent the comparison.
+//!
+//! If the replicas have lost power, the reader waits without a limit, as their own volume does. The comparison is then
+//! minutes away whenever a host boots late, and a power loss is when drives lose flushed writes.
 
 use crate::io::parts::Part;
 use proto::message::BlockState;
@@ -13,6 +15,13 @@ use proto::{Configuration, ReplicaLocation, Span, Time};
 const COMPARISON_TIMEOUT: Span = Span::secs(10);
 /// A reader waits again if it has had no such choice to make for this long.
 const FORGET_AFTER: Span = Span::secs(600);
+
+/// A replica that has refused a read because it is uncompared.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate {
+    pub location: ReplicaLocation,
+    pub in_doubt: bool,
+}
 
 /// The wait that all reads of one reader share, so that they do not each wait for the whole timeout.
 #[derive(Clone, Debug, Default)]
@@ -27,11 +36,18 @@ impl UncomparedChoice {
         &mut self,
         now: Time,
         configuration: &Configuration,
-        candidates: &mut Vec<ReplicaLocation>,
+        candidates: &mut Vec<Candidate>,
     ) -> Option<ReplicaLocation> {
-        let is_in_sync =
-            |location: &ReplicaLocation| configuration.in_sync().any(|member| member.location == *location);
-        if candidates.iter().filter(|location| is_in_sync(location)).count() > 1 {
+        let is_in_sync = |candidate: &Candidate| {
+            configuration.in_sync().any(|member| member.location == candidate.location)
+        };
+        let in_sync = candidates.iter().filter(|candidate| is_in_sync(candidate)).count();
+        let in_doubt =
+            candidates.iter().filter(|candidate| is_in_sync(candidate) && candidate.in_doubt).count();
+        if in_doubt > 0 && in_doubt == in_sync && configuration.in_sync_count() > 1 {
+            return None;
+        }
+        if in_sync > 1 {
             // After a long gap, the replicas are probably uncompared because of another crash.
             let ongoing = self.ambiguous.filter(|(_, last)| now.since(*last) < FORGET_AFTER);
             let first = ongoing.map_or(now, |(first, _)| first);
@@ -42,7 +58,7 @@ impl UncomparedChoice {
         }
         // A stale replica may be stale precisely because it lost the comparison.
         let position = candidates.iter().position(is_in_sync).unwrap_or(0);
-        (!candidates.is_empty()).then(|| candidates.remove(position))
+        (!candidates.is_empty()).then(|| candidates.remove(position).location)
     }
 }
 
