@@ -4598,6 +4598,24 @@ impl ::prost::Name for LossAccept {
         "/blockd.stored.LossAccept".into()
     }
 }
+/// Like `LossAccept`, for branches of any volumes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LossAcceptAll {
+    #[prost(string, required, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub branches: ::prost::alloc::vec::Vec<::proto::BranchId>,
+}
+impl ::prost::Name for LossAcceptAll {
+    const NAME: &'static str = "LossAcceptAll";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.LossAcceptAll".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.LossAcceptAll".into()
+    }
+}
 /// Deletes a volume immediately, bypassing the trash.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct VolumeDelete {

@@ -3997,6 +3997,43 @@ impl ::prost::Name for AcceptLossRequest {
         "/blockd.v1.AcceptLossRequest".into()
     }
 }
+/// Request of the `AcceptAllLosses` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptAllLossesRequest {
+    /// Reason, which is logged.
+    #[prost(string, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AcceptAllLossesRequest {
+    const NAME: &'static str = "AcceptAllLossesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AcceptAllLossesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AcceptAllLossesRequest".into()
+    }
+}
+/// Response of the `AcceptAllLosses` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LossesAccepted {
+    /// The volumes that go on. A name is qualified if its volume is in the trash, or a rollback has replaced the branch.
+    #[prost(string, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for LossesAccepted {
+    const NAME: &'static str = "LossesAccepted";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LossesAccepted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LossesAccepted".into()
+    }
+}
 /// Request of the `PlanAcceptStale` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlanAcceptStaleRequest {

@@ -36,6 +36,7 @@ method!(DiscardFound, DiscardFoundRequest, Done);
 method!(LoseDrive, LoseDriveRequest, Done);
 method!(ListOrphans, ListOrphansRequest, OrphanList);
 method!(AcceptLoss, AcceptLossRequest, Done);
+method!(AcceptAllLosses, AcceptAllLossesRequest, LossesAccepted);
 method!(PlanAcceptStale, PlanAcceptStaleRequest, StalePlan);
 method!(AcceptStale, AcceptStaleRequest, Done);
 method!(VerifyVolume, VerifyVolumeRequest, Verification);

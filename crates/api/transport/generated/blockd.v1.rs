@@ -424,6 +424,13 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/AcceptLoss", request.into_request()).await
         }
+        /// Like `AcceptLoss`, for every volume that waits for an absent replica after a power failure.
+        pub async fn accept_all_losses(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptAllLossesRequest>,
+        ) -> std::result::Result<tonic::Response<super::LossesAccepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/AcceptAllLosses", request.into_request()).await
+        }
         /// Describes what `AcceptStale` would give up. It fails for the same reasons, and changes nothing.
         pub async fn plan_accept_stale(
             &mut self,

@@ -220,13 +220,18 @@ impl Quota {
 /// Give up the unflushed writes of a volume that is blocked after a power failure.
 ///
 /// If every reachable replica lost power with unflushed writes, the volume waits for its remaining replicas,
-/// which may still have those writes. Use this command only if they will never return. Flushed writes are
-/// kept.
+/// which may still have those writes. It goes on by itself after five minutes if a majority is left and agrees
+/// on the flushed data. Otherwise use this command, but only if the others will never return. Flushed writes
+/// are kept, unless the drives of all reachable replicas have lost them.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("recovery accept-loss web --reason 'n3 was destroyed'"))]
+#[command(after_help = examples!("recovery accept-loss web --reason 'n3 was destroyed'", "recovery accept-loss --all"))]
 pub struct AcceptLoss {
     /// Name of the volume.
-    volume: String,
+    #[arg(required_unless_present = "all")]
+    volume: Option<String>,
+    /// Accept the loss for every volume that is blocked in this way.
+    #[arg(long, conflicts_with = "volume")]
+    all: bool,
     /// Reason to record in the event log.
     #[arg(long, value_name = "TEXT", default_value = "no reason given")]
     reason: String,
@@ -234,7 +239,27 @@ pub struct AcceptLoss {
 
 impl AcceptLoss {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let AcceptLoss { volume, reason } = self;
+        let AcceptLoss { volume, all, reason } = self;
+        match volume {
+            Some(volume) if !all => Self::accept_one(context, volume, reason).await,
+            _ => Self::accept_all(context, reason).await,
+        }
+    }
+
+    async fn accept_all(context: &Context, reason: String) -> Result<Output> {
+        let action = "give up the unflushed writes of all volumes that are blocked after a power failure";
+        let change = context.destructive_change(action, "all")?;
+        let request = v1::AcceptAllLossesRequest { reason, request_id: request_id() };
+        let volumes = change.send(request, Rpc::accept_all_losses).await?.unwrap_or_default().volumes;
+        let message = format!(
+            "Gave up the unflushed writes of {}: {}",
+            count(volumes.len(), "volume"),
+            volumes.join(", ")
+        );
+        Ok(change.done("volume.accept-loss/1", message))
+    }
+
+    async fn accept_one(context: &Context, volume: String, reason: String) -> Result<Output> {
         let action =
             format!("give up the writes to volume {volume} that were not flushed before the power failure");
         let change = context.destructive_change(&action, &volume)?;

@@ -14,6 +14,7 @@ pub(crate) fn register(registry: &mut Registry<()>) {
     registry.change(rpc::DiscardFound, discard, finish::done);
     registry.change(rpc::LoseDrive, lose_drive, finish::done);
     registry.change(rpc::AcceptLoss, accept_loss, finish::done);
+    registry.change(rpc::AcceptAllLosses, accept_all_losses, finish::result);
     registry.read(rpc::PlanAcceptStale, plan_accept_stale);
     registry.change(rpc::AcceptStale, accept_stale, finish::done);
     registry.act(rpc::VerifyVolume, verify);
@@ -57,6 +58,15 @@ fn accept_loss(
     request: v1::AcceptLossRequest,
 ) -> Result<Reply<v1::Done>> {
     Ok(Reply::Propose(cx.core.accept_loss(cx.state, request.name, request.reason)?))
+}
+
+fn accept_all_losses(
+    _: &mut (),
+    cx: &mut Context,
+    _: &Call,
+    request: v1::AcceptAllLossesRequest,
+) -> Result<Reply<v1::LossesAccepted>> {
+    Ok(Reply::Propose(cx.core.accept_all_losses(cx.state, request.reason)?))
 }
 
 fn plan_accept_stale(view: &View, call: &Call, request: v1::PlanAcceptStaleRequest) -> Result<v1::StalePlan> {

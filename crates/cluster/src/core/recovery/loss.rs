@@ -4,7 +4,8 @@ use crate::core::calls::lookup::find_volume;
 use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::state::MetaState;
-use crate::stored::LossAccept;
+use crate::stored::{LossAccept, LossAcceptAll};
+use errors::{ErrorCode, Failure};
 use proto::BranchId;
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeSet;
@@ -35,5 +36,15 @@ impl Core {
             return Err(AdminRefusal::NothingInDoubt { name });
         }
         Ok(LossAccept { volume, reason, branches: branches.into_iter().collect() }.into())
+    }
+
+    /// Builds the command that accepts the loss of unflushed writes for all branches that are blocked in doubt.
+    pub(crate) fn accept_all_losses(&self, state: &MetaState, reason: String) -> Result<Op, AdminRefusal> {
+        let branches = Vec::from_iter(self.blocked_by_absence(state).into_iter().map(|(branch, _)| branch));
+        if branches.is_empty() {
+            let message = "No volume is waiting for an absent replica after a power failure";
+            return Err(Failure::new(ErrorCode::NO_LOSS_TO_ACCEPT, message).fix("blockctl status").into());
+        }
+        Ok(LossAcceptAll { reason, branches }.into())
     }
 }

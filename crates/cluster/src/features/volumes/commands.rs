@@ -9,11 +9,11 @@ use crate::core::sessions::in_use::Part;
 use crate::features::{projects, snapshots};
 use crate::registry::View;
 use crate::state::MetaState;
-use crate::stored::{LossAccept, Phase, VolumeDelete, VolumeRename, VolumeResize};
+use crate::stored::{LossAccept, LossAcceptAll, Phase, VolumeDelete, VolumeRename, VolumeResize};
 use proto::{BranchId, Geometry, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::v1::{HoldKind, JobState};
+use schema::v1::{HoldKind, JobState, LossesAccepted};
 
 /// Accepts the loss of unflushed writes. The acceptance lasts until the next session has opened, whether
 /// or not that session needed it.
@@ -35,6 +35,31 @@ impl Apply for LossAccept {
         }
         state.log_event(at, EventKind::LossAccepted { name, reason: self.reason.clone() });
         Ok(AdminResponse::Done)
+    }
+}
+
+impl Apply for LossAcceptAll {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        let mut volumes = Vec::new();
+        for &branch in &self.branches {
+            // A volume that was deleted or frozen meanwhile must not hold up the others.
+            if state.branches().contains_key(&branch) && state.check_not_frozen(branch).is_ok() {
+                let name = state.branch_name(branch);
+                state.set_loss_accepted(branch, true);
+                state.log_event(
+                    at,
+                    EventKind::LossAccepted { name: name.clone(), reason: self.reason.clone() },
+                );
+                volumes.push(name);
+            }
+        }
+        Ok(AdminResponse::of(&LossesAccepted { volumes }))
     }
 }
 

@@ -61,6 +61,7 @@ impl Feature for Leader {
         registry.command::<stored::Shrunk>();
         registry.command::<stored::CopiesRaise>();
         registry.command::<stored::LossAccept>();
+        registry.command::<stored::LossAcceptAll>();
         registry.command::<stored::VolumeDelete>();
         registry.command::<stored::ForkPoint>();
         registry.command::<stored::ForkPointDrop>();

@@ -148,3 +148,15 @@ fn a_snapshot_is_not_read_from_survivors_in_doubt() {
     cluster.wait(2, read, LONG).unwrap();
     assert_eq!(cluster.read(1, 2, 0, 4096), [2; 4096]);
 }
+
+#[test]
+fn the_better_survivor_wins_once_an_administrator_gives_the_host_up() {
+    let (mut cluster, branch) = with_lying_survivor();
+    let request = v1::AcceptAllLossesRequest { reason: "burnt".into(), request_id: vec![1; 16] };
+    assert_eq!(cluster.metad.call(rpc::AcceptAllLosses, request).volumes, ["v"]);
+    cluster.run(LONG);
+    assert_eq!(chunks_awaiting(&cluster, branch), 0);
+    assert!(!cluster.metad.branch(branch).loss_accepted, "the acceptance cannot cover a later failure");
+    cluster.open(1, 2, "v");
+    assert_eq!(cluster.read(1, 2, 0, 4096), [2; 4096]);
+}

@@ -59,7 +59,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     // A job that does not exist is in no project. The end-to-end test has one that does.
     (CLUSTER_VIEWERS, "ShowJob WatchJob"),
     (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
-    (ADMINS, "SetConfig Examine ListAudit DeleteProject SetClass DeleteClass"),
+    (ADMINS, "SetConfig Examine ListAudit DeleteProject SetClass DeleteClass AcceptAllLosses"),
     (
         ADMINS,
         "AddMetad SetMetadAddresses RemoveMetad AddNode DrainNode RemoveNode ReadmitNode RevokeNode SetMaintenance",

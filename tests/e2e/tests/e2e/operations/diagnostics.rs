@@ -36,6 +36,7 @@ fn refusals_have_an_error_code_and_an_exit_code() -> Result<()> {
     cluster.refused("config set down_out=1s", "E1005")?.exit_code(2)?.mentions(&["fix: ", remedy])?;
     cluster.refused("dev up --drive-size 1GiB", "E1955")?.exit_code(4)?;
     cluster.refused("recovery accept-loss v --yes", "E1218")?.exit_code(5)?;
+    cluster.refused("recovery accept-loss --all --yes", "E1218")?.exit_code(5)?;
 
     let add_drive = |path: &Path| cluster.command("drive add --node n1 --yes").arg(path).outcome();
     add_drive(Path::new("/nowhere/drive"))?

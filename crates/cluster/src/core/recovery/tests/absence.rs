@@ -3,7 +3,7 @@
 use crate::testing::fleet::Fleet;
 use errors::health_codes;
 use proto::{BranchId, Span};
-use schema::v1;
+use schema::{rpc, v1};
 
 /// Cuts the power of all three nodes, and starts the `survivors` with the `branches` in doubt.
 fn cut_power(fleet: &mut Fleet, survivors: &[u32], branches: &[BranchId]) {
@@ -51,4 +51,16 @@ fn survivors_must_be_several_nodes_a_majority_and_the_minimum() {
     };
     assert_eq!([(2, 3, 2), (3, 4, 2), (3, 5, 3)].map(suffice), [true; 3]);
     assert_eq!([(1, 1, 1), (1, 2, 1), (2, 4, 2), (2, 3, 3)].map(suffice), [false; 4]);
+}
+
+#[test]
+fn one_call_accepts_the_loss_of_exactly_the_blocked_volumes() {
+    let mut fleet = Fleet::new(3);
+    let branches = ["a", "b", "c"].map(|name| fleet.ready(name, 16));
+    let request = v1::AcceptAllLossesRequest { reason: "burnt".into(), ..Default::default() };
+    assert!(fleet.call(rpc::AcceptAllLosses, request.clone()).is_err());
+    cut_power(&mut fleet, &[1], &branches[..2]);
+    fleet.run(Span::secs(15));
+    assert_eq!(fleet.call(rpc::AcceptAllLosses, request).unwrap().volumes, ["a", "b"]);
+    assert_eq!(branches.map(|branch| fleet.state.branches()[&branch].loss_accepted), [true, true, false]);
 }
