@@ -121,6 +121,9 @@ bugs! {
         CloseUnflushed = "hand a volume over without flushing it",
         UnlockEarly = "let a newer write run between the parts of a write that the next session retries",
         TrustFlushesInDoubt = "trust a drive that lost power although a majority did not",
+        LoneSurvivor = "go on with one of two replicas after both have lost power",
+        IgnoreSurvivorsDiffer = "drop an absent replica although a survivor has lost flushed data",
+        LossUnrecorded = "end the doubt of all replicas of a chunk without recording the possible loss",
         OneDurableAckForAll = "skip the flushes of all drives because one of them is write-through",
     }
     Node {
@@ -143,6 +146,7 @@ bugs! {
     Meta {
         ApplyOldConfiguration = "apply a proposal that is based on an old configuration",
         ApplyOldEpoch = "apply a command from a superseded session",
+        SkipAbsenceWait = "go on without a host that may still be booting after a power failure",
         SilenceIsIdle = "extend a rewind point although the session has not answered",
         DetachOldEpoch = "accept a clean detach from a superseded session",
     }

@@ -92,6 +92,7 @@ counted! {
         Min = "MIN",
         MinOneOfTwo = "MIN, writes on one of two copies",
         Evidence = "EVIDENCE",
+        Survivors = "EVIDENCE, survivors of a power failure",
         Load = "LOAD",
         Budget = "BUDGET",
         Cut = "CUT",

@@ -67,6 +67,8 @@ pub struct Scenario {
     pub journal: u64,
     /// Drives can be lost, be rolled back or ignore flushes.
     pub drive_loss: bool,
+    /// The whole cluster loses power, and one host stays off.
+    pub blackout: bool,
     /// Stopped processes stay stopped for a minute.
     pub long_stops: bool,
     /// The time after which the replicas of a down node are replaced. `None` keeps the default, which no run
@@ -229,6 +231,8 @@ pub enum Focus {
     Publications,
     /// The first volume has thousands of chunks and, unless the metadata can be lost, hundreds of rewind points.
     Large,
+    /// The whole cluster loses power, and one host stays off. There are seven nodes by default.
+    Blackouts,
 }
 
 impl Focus {
@@ -244,9 +248,12 @@ impl Focus {
         };
         let snapshots = if clones > 0 { snapshots.max(12) } else { snapshots };
         match self {
-            Focus::Any | Focus::Restores | Focus::Full | Focus::Pools | Focus::Publications => {
-                (snapshots, clones)
-            }
+            Focus::Any
+            | Focus::Restores
+            | Focus::Full
+            | Focus::Pools
+            | Focus::Publications
+            | Focus::Blackouts => (snapshots, clones),
             Focus::Snapshots | Focus::Clones | Focus::Large => (snapshots.max(4), clones),
         }
     }
@@ -257,6 +264,7 @@ impl Scenario {
     pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus, shards: bool) -> Scenario {
         let is_ordinary = focus == Focus::Any;
         let focus = if is_ordinary && seed.is_multiple_of(LARGE_EVERY) { Focus::Large } else { focus };
+        let nodes = nodes.or((focus == Focus::Blackouts).then_some(7));
         let bandwidths =
             [None, None, None, Some(GIGABIT), Some(GIGABIT), Some(GIGABIT / 10), Some(SURGE_BANDWIDTH)];
         let bandwidth = Rng::new(seed ^ 0xba2d).pick(&bandwidths);
@@ -277,6 +285,9 @@ impl Scenario {
         scenario.add_drive_growths();
         if focus == Focus::Publications {
             scenario.add_publications();
+        }
+        if focus == Focus::Blackouts {
+            scenario.add_blackout();
         }
         if focus == Focus::Large {
             if is_ordinary {
@@ -339,6 +350,7 @@ impl Scenario {
             extents: vec![],
             journal: 1 << 20,
             drive_loss: false,
+            blackout: false,
             long_stops: false,
             down_out: None,
             late_drives: Span(0),
@@ -402,6 +414,21 @@ impl Scenario {
         self.operator.migrations = 0;
         self.operator.resizes = 0;
         self.faults.retain(|(fault, _)| *fault != Fault::MetadRestored);
+    }
+
+    /// Replaces the random faults with a blackout, which brings its own. All volumes have three copies on drives with a
+    /// volatile cache, so that none has an excuse for waiting.
+    fn add_blackout(&mut self) {
+        self.blackout = true;
+        self.faults.clear();
+        self.fault_count = 0;
+        self.follow_up_fault = 0;
+        self.no_cache.fill(false);
+        self.redundancy =
+            Redundancy { copies: vec![3; self.volumes.len()], changes: 0, outage_before_creation: None };
+        self.down_out = Some(Span::secs(Rng::new(self.seed ^ 0xb1ac).within(5, 12)));
+        // The replacement of a lying drive would be in the default pool.
+        self.pools = None;
     }
 
     /// Makes the first volume large and old, with one of the given numbers of chunks and of rewind points.
@@ -476,7 +503,8 @@ impl Scenario {
         let groups = feature_rng.pick(&[0, 200, 500]);
         let snapshots_max = feature_rng.pick(&[2, 4, 8]);
         let clones = feature_rng.pick(&[0, 0, 200, 400, 700]);
-        let small_drives = (rng.permille(200) && focus != Focus::Large) || focus == Focus::Full;
+        let small_drives =
+            (rng.permille(200) && !matches!(focus, Focus::Large | Focus::Blackouts)) || focus == Focus::Full;
         // Half of the seeds with metadata loss have no snapshots, so that their volumes can grow.
         let restores = Rng::new(seed ^ 0xbac4).permille(250) || focus == Focus::Restores;
         let snapshots = if restores && seed.is_multiple_of(2) { 0 } else { snapshots };
@@ -528,6 +556,7 @@ impl Scenario {
             extents,
             journal: rng.pick(&[1 << 18, 1 << 19, 1 << 20, 8 << 20]),
             drive_loss,
+            blackout: false,
             long_stops,
             down_out: rng.permille(300).then(|| Span::secs(rng.within(5, 12))),
             late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),

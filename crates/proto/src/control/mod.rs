@@ -19,6 +19,7 @@ mod watch;
 
 pub use watch::WatchUpdate;
 
+use crate::bugs::Bug;
 use crate::configuration::{Configuration, Member};
 use crate::control::health::{FileSystemSpace, Stall};
 use crate::ids::{
@@ -659,7 +660,9 @@ impl SessionSettings {
     /// Returns whether replicas in doubt on `survivors` nodes may go on without the rest of a chunk's `in_sync` nodes.
     /// One node never suffices, because no comparison would show that it has lost flushed writes.
     pub fn survivors_suffice(self, survivors: usize, in_sync: usize) -> bool {
-        survivors >= usize::from(self.min_in_sync) && survivors >= 2 && 2 * survivors > in_sync
+        let is_majority = survivors >= 2 && 2 * survivors > in_sync;
+        survivors >= usize::from(self.min_in_sync)
+            && (is_majority || Bug::LoneSurvivor.fires_if(|| survivors == 1))
     }
 }
 

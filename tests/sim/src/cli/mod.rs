@@ -96,6 +96,9 @@ pub struct Cli {
     /// Give one volume thousands of chunks in every scenario, and up to 1,440 rewind points in most
     #[arg(long, group = "focus")]
     large: bool,
+    /// Cut the power of the whole cluster in every scenario, and leave one of its seven hosts off
+    #[arg(long, group = "focus")]
+    blackouts: bool,
     /// Run several shards per node in every scenario
     #[arg(long)]
     shards: bool,
@@ -143,6 +146,7 @@ impl Cli {
             (self.pools, Focus::Pools),
             (self.publications, Focus::Publications),
             (self.large, Focus::Large),
+            (self.blackouts, Focus::Blackouts),
         ];
         flags.into_iter().find_map(|(set, focus)| set.then_some(focus)).unwrap_or_default()
     }
@@ -172,6 +176,7 @@ impl Cli {
             Focus::Pools => " --pools",
             Focus::Publications => " --publications",
             Focus::Large => " --large",
+            Focus::Blackouts => " --blackouts",
         };
         let shards = if options.shards { " --shards" } else { "" };
         format!("{command} --seed {seed}{nodes}{focus}{shards}{scenario}{bug} --steps")
@@ -299,6 +304,7 @@ impl Cli {
         let mut zeroes = counts.zeroes();
         zeroes.retain(|z| PUBLICATION_COUNTERS.contains(z) == self.publications);
         zeroes.retain(|z| (*z == Operator::Aged.name()) == self.large);
+        zeroes.retain(|z| (*z == Property::Survivors.name()) == self.blackouts);
         // These scenarios exclude clones, so require only the event that they focus on.
         match self.focus() {
             Focus::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),

@@ -117,6 +117,16 @@ impl Plan {
                 Plan { masked_by: Some(Bug::TrustUncleanMount), ..lost_flushed_writes(false) }
             }
 
+            // A host that stays off.
+            Bug::SkipAbsenceWait | Bug::LossUnrecorded => {
+                warm(&[ShortWait]).then(&[Blackout { lying: false }])
+            }
+            Bug::LoneSurvivor => warm(&[ShortWait, TwoCopies]).then(&[Blackout { lying: false }]),
+            // The other survivor needs time to store a durable watermark above the lost writes.
+            Bug::IgnoreSurvivorsDiffer => warm(&[ShortWait, Flushes])
+                .then(&[SETTLE, IgnoreFlushes, Wait(1000, 1500), StopWriting])
+                .then(&[Wait(6000, 8000), Blackout { lying: true }]),
+
             // Writes and reads.
             Bug::NoRangeLock => warm(&[SubBlockWrites]),
             // The guest reads writes that only the local replica has, and that replica then drops out.

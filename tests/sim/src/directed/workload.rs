@@ -36,6 +36,10 @@ pub enum Feature {
     Growth,
     /// The volume has one copy, on the node where the guest starts.
     OneLocalCopy,
+    /// The volume has two copies, one of them on the node where the guest starts.
+    TwoCopies,
+    /// The cluster waits 15 seconds for a host that is down.
+    ShortWait,
     /// There is a fourth node, without a replica, and the guest starts there.
     RemoteGuest,
     /// All volumes and clones are encrypted.
@@ -101,6 +105,11 @@ impl Feature {
                 scenario.redundancy.copies = vec![1];
                 scenario.guest_has_replica = Some(true);
             }
+            Feature::TwoCopies => {
+                scenario.redundancy.copies = vec![2];
+                scenario.guest_has_replica = Some(true);
+            }
+            Feature::ShortWait => scenario.down_out = Some(Span::secs(15)),
             Feature::RemoteGuest => {
                 scenario.nodes += 1;
                 scenario.drift.push(0);

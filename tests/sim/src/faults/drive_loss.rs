@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Returns whether a drive can be lost safely: it is redundant, and no other drive fault is active.
-    fn may_lose(&self, host: HostIndex, drive: DriveId) -> bool {
+    pub(super) fn may_lose(&self, host: HostIndex, drive: DriveId) -> bool {
         let busy = self.hosts.iter().flat_map(|h| &h.disks).any(|d| d.failing || d.failed || d.reverted);
         let moved = self.metad.state.drives().values().any(|d| d.retired || d.rolled_back);
         let h = &self.hosts[host];

@@ -480,6 +480,7 @@ impl World {
             }
             FaultStep::ResetFullThreshold => self.schedule_step(Span::millis(500), step),
             FaultStep::LoseFlushed { host, disk } => self.lose_flushed_writes(host, disk, None),
+            FaultStep::Blackout(step) => self.blackout_step(step),
             FaultStep::ReplaceDrive { host, disk } => self.replace_drive(host, disk),
             FaultStep::RemoveDrive { host, disk, old } => self.remove_old_drive(host, disk, old),
             FaultStep::MetadFast => self.end_metad_slowdown(),

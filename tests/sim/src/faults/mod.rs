@@ -4,6 +4,7 @@
 //! which unflushed writes may be lost. Corruption, drive loss and metadata loss have their own modules, and
 //! faults of the metad connection are in `cluster::metad`.
 
+pub mod blackout;
 mod corruption;
 pub mod damage;
 mod drive_loss;
@@ -42,6 +43,8 @@ pub enum FaultStep {
         host: HostIndex,
         disk: usize,
     },
+    /// The next step of a power failure after which one host stays off.
+    Blackout(blackout::BlackoutStep),
     /// The operator installs an empty drive.
     ReplaceDrive {
         host: HostIndex,

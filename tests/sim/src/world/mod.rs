@@ -20,6 +20,7 @@ use crate::cluster::net::{ConnId, HostIndex, Net, Transit, node_of};
 use crate::counts::{Counts, Property};
 use crate::directed::Script;
 use crate::faults::FaultStep;
+use crate::faults::blackout::Blackout;
 use crate::faults::damage::DamageTracker;
 use crate::properties::PropertyState;
 use crate::rng::Rng;
@@ -194,6 +195,7 @@ pub struct World {
     pub caches: Caches,
     pub checker: Checker,
     pub damage: DamageTracker,
+    pub blackout: Blackout,
     pub properties: PropertyState,
     pub snapshots: Snapshots,
     pub ageing: Ageing,
@@ -253,6 +255,7 @@ impl World {
             caches: Caches::default(),
             checker: Checker::default(),
             damage: DamageTracker::default(),
+            blackout: Blackout::default(),
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
             ageing: Ageing::default(),

@@ -79,7 +79,7 @@ impl World {
     pub fn next_phase(&mut self) {
         match self.phase {
             Phase::Setup => self.create_volumes(),
-            Phase::Faults if self.script.is_running() => {}
+            Phase::Faults if self.script.is_running() || self.blackout.is_pending() => {}
             Phase::Faults if self.all_issued() && self.faults_left == 0 => self.end_all_faults(),
             Phase::Faults if self.now.0 > self.ageing.duration.0 + self.scenario.duration.0 * 3 => {
                 self.end_all_faults()
@@ -172,6 +172,10 @@ impl World {
             for _ in 0..self.scenario.drive_growths {
                 let after = Span(self.rng.below(self.scenario.duration.0));
                 self.schedule_step(after_surge(after), FaultStep::GrowDrive);
+            }
+            if self.scenario.blackout {
+                let after = Span(self.rng.below(self.scenario.duration.0 / 2));
+                self.schedule_blackout(after_surge(after));
             }
             for _ in 0..self.scenario.fault_count {
                 let after = Span(self.rng.below(self.scenario.duration.0));

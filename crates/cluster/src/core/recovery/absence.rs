@@ -7,6 +7,7 @@ use crate::core::leader::Core;
 use crate::core::membership::reports::Availability;
 use crate::state::MetaState;
 use errors::health_codes;
+use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::text::{abbreviate, count as counted};
 use proto::{BranchId, DriveId, Epoch, NodeId, Span};
@@ -98,7 +99,7 @@ impl Core {
             Outlook::TooFewSurvivors
         } else if !absent.is_empty() && self.differences.0.get(&branch) == Some(&since_ms) {
             Outlook::SurvivorsDiffer
-        } else if !all_report || left_ms > 0 {
+        } else if !all_report || (left_ms > 0 && !Bug::SkipAbsenceWait.fires()) {
             Outlook::Waiting
         } else {
             Outlook::Ready

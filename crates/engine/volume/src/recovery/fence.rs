@@ -304,7 +304,9 @@ impl Recovery {
         }
 
         // A loss is never recorded under guests that continue.
-        let may_have_lost = !self.loss_recorded && cx.members.census().has_chunk_wholly_in_doubt(&cx.peers);
+        let may_have_lost = !self.loss_recorded
+            && cx.members.census().has_chunk_wholly_in_doubt(&cx.peers)
+            && !Bug::LossUnrecorded.fires();
 
         // A running guest believes that its writes exist, and its next flush would confirm that. A new guest merely
         // sees a disk after a power loss.

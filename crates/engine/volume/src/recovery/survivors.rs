@@ -16,6 +16,7 @@ use crate::context::{Context, Phase};
 use crate::index::{DriveIx, Slot, SlotSet, Table};
 use crate::membership::chunk::Chunk;
 use crate::rpc::{MetaPurpose, Purpose, RoundId, Token};
+use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::work::Unit;
 use proto::{ChunkIndex, Span, Time};
@@ -174,7 +175,9 @@ impl Survivors {
 
         if batch.values().flat_map(BTreeMap::values).any(Option::is_none) {
             self.next = first;
-        } else if batch.values().any(|hashes| hashes.values().min() != hashes.values().max()) {
+        } else if batch.values().any(|hashes| hashes.values().min() != hashes.values().max())
+            && !Bug::IgnoreSurvivorsDiffer.fires()
+        {
             self.differ = true;
             self.ask_after = cx.now;
         } else {

@@ -309,6 +309,9 @@ impl World {
         {
             self.counts.operator(Operator::Recovered);
         }
+        if let Some(lost) = op.get::<stored::UnflushedLost>() {
+            self.loss_reported(lost.branch, lost.epoch);
+        }
         if op.is::<stored::VolumeResize>() {
             self.counts.operator(Operator::Grown);
         }

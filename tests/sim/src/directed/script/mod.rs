@@ -79,6 +79,8 @@ pub enum Step {
     IgnoreFlushes,
     /// Cuts the power of the drive that ignores flushes, and with `everywhere` that of all hosts.
     LoseFlushedWrites { everywhere: bool },
+    /// Cuts the power of all hosts, and leaves `Peer` off. With `lying`, the drive that ignores flushes loses them.
+    Blackout { lying: bool },
     /// Starts a new guest on this host by force. The old guest keeps issuing requests for this time.
     Takeover(Who, u64),
     /// Forces the volume to the host where it already is. The guest continues, and a new session retries its requests.

@@ -25,7 +25,11 @@ impl World {
                     self.damage.promotion((branch, change.chunk), (epoch, attempt), complete);
                     continue;
                 }
-                ChangeCause::Absent | ChangeCause::Removed | ChangeCause::Withdrawn => continue,
+                ChangeCause::Absent => {
+                    self.check_survivors(branch, epoch, change);
+                    continue;
+                }
+                ChangeCause::Removed | ChangeCause::Withdrawn => continue,
             };
             let Some(session) = self.session(host, branch).filter(|s| s.epoch() == epoch) else { continue };
             let old = session.configuration(change.chunk.0);

@@ -11,6 +11,7 @@
 //! of later events.
 
 mod check;
+mod survivors;
 
 use proto::{BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch};
 use std::collections::BTreeSet;
