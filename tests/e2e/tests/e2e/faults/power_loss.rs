@@ -8,7 +8,7 @@ pub mod forgetful;
 
 use crate::TestRng;
 use anyhow::{Context, Result};
-use e2e::{Cluster, Host, Run, prerequisites, send_signal};
+use e2e::{Cluster, Host, Json, Run, prerequisites, send_signal, wait_until};
 use forgetful::{Disk, NEEDS};
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
@@ -29,6 +29,76 @@ fn flushed_writes_survive_power_loss() -> Result<()> {
 fn flushed_writes_survive_ten_power_losses_of_seven_nodes() -> Result<()> {
     let host = Host::optimized_with_test_tools()?;
     cut_power_repeatedly(&host, &mut mount(&host)?.context(NEEDS)?, 7, 10)
+}
+
+#[test]
+#[ignore = "takes minutes; needs root and /dev/fuse"]
+fn volumes_serve_again_without_a_command_if_six_of_seven_nodes_return() -> Result<()> {
+    let host = Host::optimized_with_test_tools()?;
+    let mut disk = mount(&host)?.context(NEEDS)?;
+    let cluster = host.cluster(7).drive_size("1GiB").set("down_out=30s").stored_in(&disk.at()).start()?;
+    cluster.create_volume("parent", "64MiB")?;
+    cluster.write("n1", "parent", "parent.log", 2, "")?;
+    cluster.ctl("snapshot create parent@s")?;
+    cluster.ctl("volume clone parent@s clone")?;
+    cluster.wait("clone", "ready")?;
+
+    let busy = ["a", "b", "c", "d"];
+    busy.iter().try_for_each(|volume| cluster.create_volume(volume, "64MiB"))?;
+    // At least one volume under load depends on the absent node, and if possible the detached parent too.
+    let of_parent = cluster.replicas("parent")?;
+    let mut holders = Vec::new();
+    for volume in busy {
+        holders.extend(cluster.replicas(volume)?.into_iter().filter(|node| node != "n1"));
+    }
+    let absent = holders.iter().find(|node| of_parent.contains(node)).unwrap_or(&holders[0]).as_str();
+    let mut guests = Vec::new();
+    for (node, volume) in [absent, "n1", "n2", "n3"].into_iter().zip(busy) {
+        guests.push(cluster.start_load(node, volume, &format!("{volume}.log"), "")?);
+    }
+    guests[3].wait_for_writes(1000)?;
+    busy.iter().try_for_each(|volume| cluster.wait(volume, "healthy"))?;
+
+    let damaged_pages = cut_power(&cluster, &mut disk)?;
+    let disconnected = guests.into_iter().try_for_each(|guest| guest.expect_disconnect().map(drop));
+    disk.on()?;
+    disconnected?;
+    assert!(damaged_pages > 0, "no unflushed page was lost or torn, so nothing was tested");
+
+    let boot = |daemons: &str| {
+        cluster.command(&format!("dev start {daemons}")).env("BLOCKD_TEST_BOOT_ID", "ab".repeat(16)).run()
+    };
+    let is_waiting = || -> Result<bool> {
+        let status = cluster.command("--format json status").outcome()?.json()?;
+        Ok(status.strings("checks", "code")?.iter().any(|code| code == "AWAITING_ABSENT_HOST"))
+    };
+    let check_data = |node: &str, volumes: &[&str]| -> Result<()> {
+        for volume in volumes {
+            let log = format!("{volume}.log");
+            cluster.command("load check --flushed-only").args([cluster.uri(node, volume), log]).run()?;
+        }
+        for export in ["parent", "parent@s", "clone"] {
+            cluster.check(node, export, "parent.log")?;
+        }
+        Ok(())
+    };
+
+    // The absent host also had one of the three metads.
+    let survivors = Vec::from_iter(cluster.nodes().into_iter().filter(|node| node != absent));
+    boot(&format!("m1 m2 {}", survivors.join(" ")))?;
+    wait_until("the status shows the wait", 60, is_waiting)?;
+    wait_until("no volume waits any longer", 180, || Ok(!is_waiting()?))?;
+    check_data("n1", &busy)?;
+    cluster.write("n1", "a", "later.log", 2, "")?;
+
+    boot("all")?;
+    for volume in cluster.volumes()? {
+        cluster.wait(&volume, "healthy")?;
+        cluster.verify(&volume)?;
+    }
+    cluster.check(absent, "a", "later.log")?;
+    check_data(absent, &busy[1..])?;
+    cluster.destroy()
 }
 
 /// Returns `None` if this process may not mount FUSE file systems.
