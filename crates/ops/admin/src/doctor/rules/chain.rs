@@ -14,6 +14,8 @@ const DRIVE_FAULTS: &[&str] = &[
     health_codes::DRIVE_TEST_FAILED,
     health_codes::DRIVE_FAILING,
     health_codes::DRIVE_SLOW,
+    health_codes::DRIVE_ERRORS,
+    health_codes::DRIVE_RETRIED,
     health_codes::DRIVE_MEDIA_ERRORS,
     health_codes::DRIVE_BAD_BLOCKS,
 ];
@@ -108,11 +110,16 @@ fn cuts_off_metad(evidence: &Evidence, cause: &Finding, id: u64) -> bool {
 fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
     let is_outage = is_outage(cause);
     match (effect.code.as_str(), &effect.scope) {
-        (health_codes::METAD_DOWN | health_codes::METAD_BEHIND, Scope::Metad(id)) => {
-            is_outage && cuts_off_metad(evidence, cause, *id)
-        }
+        (
+            health_codes::METAD_DOWN | health_codes::METAD_BEHIND | health_codes::METAD_NOT_REPLICATING,
+            Scope::Metad(id),
+        ) => is_outage && (cause.scope == effect.scope || cuts_off_metad(evidence, cause, *id)),
         (health_codes::NODE_DOWN | health_codes::NODE_FLAPPING, Scope::Node(node)) => match &cause.scope {
             Scope::Links(hub, others) => is_outage && (hub == node || others.contains(node)),
+            // Both daemons of a host use its system disk.
+            Scope::Metad(id) => {
+                is_outage && evidence.node_beside(*id).is_some_and(|beside| beside.id == *node)
+            }
             scope => cause.code == health_codes::HOST_OVERLOADED && *scope == effect.scope,
         },
         // One bad port can break each of its links in another way.
@@ -134,6 +141,7 @@ fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
         }
         (
             health_codes::VOLUME_UNAVAILABLE
+            | health_codes::AWAITING_ABSENT_HOST
             | health_codes::VOLUME_BELOW_MIN
             | health_codes::VOLUME_SINGLE_COPY
             | health_codes::VOLUME_DEGRADED,

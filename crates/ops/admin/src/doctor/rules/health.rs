@@ -89,6 +89,8 @@ fn classify(code: &str) -> (Area, Rank) {
         health_codes::DRIVE_DOWN | health_codes::DRIVE_NOT_SERVING | health_codes::DRIVE_ROLLED_BACK => {
             (Area::Drives, Rank::Drive)
         }
+        health_codes::DRIVE_RETRIED => (Area::Drives, Rank::Impairment),
+        health_codes::METAD_DISK_SLOW => (Area::Quorum, Rank::Impairment),
         health_codes::DRIVE_FULL => (Area::Capacity, Rank::Drive),
         health_codes::DRIVE_NEARLY_FULL
         | health_codes::DRIVE_USAGE_HIGH
@@ -111,7 +113,7 @@ fn classify(code: &str) -> (Area, Rank) {
             let area = match code.split('_').next().unwrap_or_default() {
                 "METAD" => Area::Quorum,
                 "NODE" | "STATE" => Area::Nodes,
-                "CERTIFICATE" => Area::Certificates,
+                "CERTIFICATE" | "CLIENT" => Area::Certificates,
                 "DRIVE" => Area::Drives,
                 _ => Area::Volumes,
             };

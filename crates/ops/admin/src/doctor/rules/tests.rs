@@ -670,3 +670,23 @@ fn a_failed_test_is_soon_repeated_and_enters_the_status_if_it_fails_again() {
         e.result_of(1).problems = vec![NodeProblem::new(NodeProblemKind::Volume, "db waits to attach")];
     });
 }
+
+#[test]
+fn the_signs_of_one_fault_have_one_root() {
+    let drive = |code: &'static str| (code, ProblemSubject::of_drive(DriveId(2)));
+    let node = |code: &'static str| (code, ProblemSubject::of_node(NodeId(2)));
+    let metad = |code: &'static str| (code, ProblemSubject::of_metad(2));
+    for checks in [
+        [drive("DRIVE_DOWN"), drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED")],
+        [drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED"), node("VOLUME_DEGRADED")],
+        [metad("METAD_DISK_SLOW"), metad("METAD_BEHIND"), node("NODE_FLAPPING")],
+        [node("NODE_DOWN"), node("AWAITING_ABSENT_HOST"), node("VOLUME_DEGRADED")],
+    ] {
+        let mut evidence = healthy();
+        for (code, subject) in checks.iter().rev() {
+            evidence.add_about(Health::Warn, code, subject.clone());
+        }
+        let roots = evidence.status().problems.into_iter().filter(|problem| problem.caused_by.is_none());
+        assert_eq!(Vec::from_iter(roots.map(|problem| problem.code)), [checks[0].0]);
+    }
+}
