@@ -24,7 +24,9 @@ const PROBLEMS_KEPT: usize = 64;
 
 /// Returns whether the problem always follows from another, even while the diagnosis cannot tell from which.
 fn is_symptom(problem: &Problem) -> bool {
-    const SYMPTOMS: [&str; 7] = [
+    const SYMPTOMS: [&str; 9] = [
+        codes::AWAITING_ABSENT_HOST,
+        codes::NODE_PROBLEM,
         codes::NODE_UNREPORTED,
         codes::REPLICA_UNCOMPARED,
         codes::VOLUME_BELOW_MIN,
@@ -250,10 +252,11 @@ pub fn confirm(log: &mut IncidentLog, message: &Message, now_ms: u64) {
 /// Leaves the outages that `metad` could not deliver to the leader, once there is one again. After a failure of the whole
 /// network, each voter would otherwise report the same outage.
 pub fn hand_over(outages: &mut IncidentLog, cluster: &mut IncidentLog, metad: u64, is_leader: bool) {
-    let own_key = format!("{}/metad {metad}", codes::METAD_DOWN);
+    let own_keys = [codes::METAD_DOWN, codes::METAD_NOT_REPLICATING, codes::METAD_DISK_SLOW]
+        .map(|code| format!("{code}/metad {metad}"));
     let mut problems = cluster.incidents.iter().flat_map(|incident| &incident.problems);
-    let is_reported =
-        problems.any(|old| !old.is_over && (old.key == own_key || old.code == codes::METAD_NO_QUORUM));
+    let is_reported = problems
+        .any(|old| !old.is_over && (own_keys.contains(&old.key) || old.code == codes::METAD_NO_QUORUM));
     if !is_reported && !is_leader {
         return;
     }

@@ -20,7 +20,7 @@ const IMPACTS: &[(&[&str], &str)] = &[
     (&[codes::VOLUME_DAMAGED], "Guests get read errors, because data is lost"),
     (&[codes::VOLUME_STALLED], "Guests are waiting for I/O"),
     (
-        &[codes::VOLUME_UNAVAILABLE, codes::VOLUME_FROZEN, codes::KEY_MISSING],
+        &[codes::VOLUME_UNAVAILABLE, codes::AWAITING_ABSENT_HOST, codes::VOLUME_FROZEN, codes::KEY_MISSING],
         "Guests cannot use some volumes",
     ),
     (&[codes::VOLUME_BELOW_MIN], "Guests cannot write to some volumes"),
@@ -28,7 +28,7 @@ const IMPACTS: &[(&[&str], &str)] = &[
     (&[codes::REPLICA_DIFFERS, codes::FIRE_DRILL_FAILED], "Guests may read wrong data"),
     (&[codes::METAD_NO_QUORUM, codes::KEYS_UNAVAILABLE], "Guests may be unable to start"),
     (
-        &[codes::DRIVE_SLOW, codes::VOLUME_SLOW, "LINK_LOSSY", "LINK_SLOW", "HOST_OVERLOADED"],
+        &[codes::DRIVE_SLOW, codes::VOLUME_SLOW, codes::LINK_LOSSY, codes::LINK_SLOW, codes::HOST_OVERLOADED],
         "Guests may notice slow I/O",
     ),
     (&[codes::NODE_DOWN, codes::NODE_FLAPPING], "Only guests on a failed node are affected"),

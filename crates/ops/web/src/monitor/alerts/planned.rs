@@ -53,19 +53,24 @@ impl PlannedWork {
         let is_working = !self.nodes.is_empty();
         match problem.code.as_str() {
             codes::METAD_NO_QUORUM if self.is_shutdown => Expected::For(SHUTDOWN_TIME),
-            codes::VOLUME_UNAVAILABLE | codes::VOLUME_BELOW_MIN if self.is_shutdown => Expected::DuringWork,
+            codes::VOLUME_UNAVAILABLE | codes::VOLUME_BELOW_MIN | codes::AWAITING_ABSENT_HOST
+                if self.is_shutdown =>
+            {
+                Expected::DuringWork
+            }
             _ if problem.is_error => Expected::No,
             codes::NODE_MAINTENANCE
             | codes::NODE_DOWN
             | codes::NODE_FLAPPING
             | codes::METAD_DOWN
             | codes::METAD_BEHIND
+            | codes::METAD_NOT_REPLICATING
                 if may_stop =>
             {
                 Expected::DuringWork
             }
             codes::DRIVE_DOWN | codes::DRIVE_NOT_SERVING if may_stop => Expected::For(MOUNT_TIME),
-            codes::NODE_UNREPORTED if is_working => Expected::For(MOUNT_TIME),
+            codes::NODE_UNREPORTED | codes::NODE_PROBLEM if is_working => Expected::For(MOUNT_TIME),
             codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY | codes::REPLICA_UNCOMPARED if is_working => {
                 Expected::UntilResynced
             }

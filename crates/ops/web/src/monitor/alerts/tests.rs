@@ -149,6 +149,22 @@ fn an_incident_is_repeated_only_if_it_gets_worse_or_has_another_cause() {
 }
 
 #[test]
+fn a_fault_whose_signs_change_is_one_incident() {
+    for steps in [
+        ["DRIVE_DOWN/d >DRIVE_ERRORS/d", "DRIVE_ERRORS/d >DRIVE_RETRIED/d", "DRIVE_ERRORS/d"],
+        ["LINK_DOWN/n2!", "NODE_FLAPPING/n2", "LINK_LOSSY/n2"],
+        ["METAD_DOWN/m2", "METAD_NOT_REPLICATING/m2", "LINK_DOWN/n2! >METAD_NOT_REPLICATING/m2"],
+        [HOST_DOWN, "VOLUME_DEGRADED AWAITING_ABSENT_HOST/n2!", "VOLUME_DEGRADED NODE_PROBLEM/n1"],
+    ] {
+        let mut scene = Scene::new();
+        for keys in steps {
+            scene.run(30, keys);
+        }
+        assert!(scene.run(100, "").starts_with("resolved") && scene.has_one_incident(), "{steps:?}");
+    }
+}
+
+#[test]
 fn each_of_two_dead_hosts_has_its_own_incident() {
     let mut scene = Scene::new();
     assert_eq!(scene.run(20, HOST_DOWN), "opened NODE_DOWN/n2");
