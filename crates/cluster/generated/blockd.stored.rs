@@ -234,6 +234,9 @@ pub struct Branch {
     /// The newest attach from any node other than that of `latest_guest`.
     #[prost(message, optional, tag = "25")]
     pub other_guest: ::core::option::Option<GuestAttach>,
+    /// The number of copies that the healthy branch had before it was raised. This ends when all chunks are healthy.
+    #[prost(uint32, optional, tag = "26")]
+    pub raised_from: ::core::option::Option<u32>,
 }
 impl ::prost::Name for Branch {
     const NAME: &'static str = "Branch";

@@ -104,6 +104,16 @@ impl MetaState {
         counts.chunk_by(|a, b| a.0 == b.0).map(survey).collect()
     }
 
+    /// Returns since when (Unix ms) branches have been getting more copies, if that is the only reason why any is degraded.
+    pub fn raising_copies_since(&self) -> Option<u64> {
+        let unhealthy = self.index.unhealthy.iter().filter_map(|branch| self.branches.get(branch));
+        let since = unhealthy.filter_map(|row| row.raised_from.and(row.unhealthy_since)).min()?;
+        let has_lost_nothing = self.survey_all().iter().all(|(_, row, survey)| {
+            u32::from(survey.min_usable) >= row.raised_from.unwrap_or(row.class.copies)
+        });
+        has_lost_nothing.then_some(since)
+    }
+
     /// Checks that the survey of the cluster agrees with a count of all chunks.
     pub(crate) fn check_surveys(&self) {
         let counts = |s: &Survey| (s.degraded, s.below_min, s.single, s.unavailable, s.min_usable);

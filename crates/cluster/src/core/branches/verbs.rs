@@ -236,6 +236,7 @@ impl MetaState {
         if unhealthy {
             self.index.unhealthy.insert(branch);
         } else {
+            row.raised_from = None;
             self.index.unhealthy.remove(&branch);
         }
         if row.unhealthy_since.is_some() != unhealthy {
@@ -371,6 +372,9 @@ impl MetaState {
     /// Replaces the class of one branch. The caller must call `update_branch_health` afterwards.
     pub(crate) fn set_class(&mut self, branch: BranchId, class: Class) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        if class.copies > row.class.copies && row.unhealthy_since.is_none() {
+            row.raised_from = Some(row.class.copies);
+        }
         row.class = class;
         row.min_in_force = row.min_in_force.min(class.min_in_sync);
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");

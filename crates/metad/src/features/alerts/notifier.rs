@@ -46,7 +46,7 @@ struct Stored {
 }
 
 fn read(state: &MetaState, term: Option<u64>) -> Stored {
-    let mut work = PlannedWork::default();
+    let mut work = PlannedWork { raising_since_ms: state.raising_copies_since(), ..PlannedWork::default() };
     for job in procedure::running(state) {
         if job.stage() == ProcedureStage::Away {
             // A fire drill crashes its nodes without a maintenance.

@@ -241,6 +241,22 @@ fn a_parent_keeps_as_many_copies_as_its_clones_have() {
 }
 
 #[test]
+fn raising_the_copies_explains_a_degraded_volume_only_while_it_keeps_its_old_ones() {
+    let (mut fleet, branch) = volume_with_copies(3, 2);
+    let idle = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("one node has no replica");
+    let holder = idle % 3 + 1;
+    fleet.kill_until_down(idle, 10);
+    set(&mut fleet, "v", 3).expect("the third node exists");
+    assert!(fleet.state.raising_copies_since().is_some());
+    fleet.kill_until_down(holder, 10);
+    assert_eq!(fleet.state.raising_copies_since(), None);
+    fleet.start(holder);
+    fleet.start(idle);
+    until_all_have(&mut fleet, 3);
+    assert_eq!(fleet.state.branches()[&branch].raised_from, None);
+}
+
+#[test]
 fn raising_the_copies_needs_enough_nodes_but_not_that_all_are_up() {
     let (mut fleet, branch) = volume_with_copies(3, 2);
     let idle = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("one node has no replica");

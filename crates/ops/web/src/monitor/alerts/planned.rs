@@ -22,6 +22,8 @@ pub struct PlannedWork {
     pub nodes: BTreeSet<String>,
     /// Whether a job has told all hosts to shut down, and waits for their return.
     pub is_shutdown: bool,
+    /// Since when (Unix ms) volumes have been degraded only because their number of copies was raised.
+    pub raising_since_ms: Option<u64>,
 }
 
 /// For how long a problem needs no message.
@@ -35,7 +37,7 @@ pub(super) enum Expected {
 }
 
 impl PlannedWork {
-    /// Adds the nodes that are in maintenance.
+    /// Adds the nodes that are in maintenance, and omits the work that has taken too long.
     #[must_use]
     pub fn with_maintenance(mut self, sample: &ClusterSample) -> PlannedWork {
         let is_recent = |since: u64| Duration::from_millis(sample.time_ms.abs_diff(since)) < MAINTENANCE_MAX;
@@ -44,6 +46,7 @@ impl PlannedWork {
                 self.nodes.insert(node.name.clone());
             }
         }
+        self.raising_since_ms = self.raising_since_ms.filter(|since| is_recent(*since));
         self
     }
 
@@ -72,6 +75,9 @@ impl PlannedWork {
             codes::DRIVE_DOWN | codes::DRIVE_NOT_SERVING if may_stop => Expected::For(MOUNT_TIME),
             codes::NODE_UNREPORTED | codes::NODE_PROBLEM if is_working => Expected::For(MOUNT_TIME),
             codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY | codes::REPLICA_UNCOMPARED if is_working => {
+                Expected::UntilResynced
+            }
+            codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY if self.raising_since_ms.is_some() => {
                 Expected::UntilResynced
             }
             _ => Expected::No,

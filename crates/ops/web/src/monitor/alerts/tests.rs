@@ -276,6 +276,17 @@ fn a_forgotten_maintenance_is_announced() {
 }
 
 #[test]
+fn raising_the_copies_is_silent_until_it_takes_too_long() {
+    let mut scene = Scene::new();
+    for (hours, news) in [(11, ""), (13, "opened VOLUME_DEGRADED")] {
+        let sample = ClusterSample { time_ms: hours * 3_600_000, ..ClusterSample::default() };
+        scene.work =
+            PlannedWork { raising_since_ms: Some(0), ..PlannedWork::default() }.with_maintenance(&sample);
+        assert_eq!(scene.run(1900, "VOLUME_DEGRADED"), news);
+    }
+}
+
+#[test]
 fn a_shutdown_is_silent_until_the_hosts_are_overdue() {
     let mut scene = Scene::with_maintenance();
     scene.work.is_shutdown = true;
