@@ -1351,6 +1351,9 @@ pub struct DriveHistory {
     /// The totals that the other fields already include, for the latest few processes, oldest first.
     #[prost(message, repeated, tag = "5")]
     pub counted: ::prost::alloc::vec::Vec<DriveTotals>,
+    /// The boot id that the host's kernel had at the drive's latest failure.
+    #[prost(bytes = "vec", optional, tag = "6")]
+    pub failed_in_boot: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
 }
 impl ::prost::Name for DriveHistory {
     const NAME: &'static str = "DriveHistory";
@@ -2009,6 +2012,25 @@ impl ::prost::Name for DriveCounted {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.DriveCounted".into()
+    }
+}
+/// Records that a drive has failed while its host was running.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct DriveFailed {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+    /// The boot id of the host's kernel.
+    #[prost(bytes = "vec", required, tag = "2")]
+    pub boot_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DriveFailed {
+    const NAME: &'static str = "DriveFailed";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DriveFailed".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DriveFailed".into()
     }
 }
 /// Resets the errors of all slices of a drive.

@@ -20,6 +20,7 @@ health_codes! {
     /// All reachable replicas of these volumes have lost power, and a replica that may have newer writes is down. After
     /// five minutes, or `down_out` if that is shorter, the volumes go on without it and keep every flushed write. They
     /// keep waiting if the other replicas are no majority, are fewer than `min_in_sync`, or differ in flushed data.
+    /// They also wait if one of those drives has failed since its host booted, because their guests may still be running.
     /// Bring the host back then. If it is lost for good, run `blockctl recovery accept-loss --all`.
     AWAITING_ABSENT_HOST "Volumes are waiting for a host after a power failure"
 

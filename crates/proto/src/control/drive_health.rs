@@ -57,4 +57,8 @@ pub struct DriveHealth {
     pub requested_scrub: Option<RequestedScrub>,
     /// Whether this mount has scrubbed all data, so that its damage reports omit nothing that an earlier one knew.
     pub is_scrubbed: bool,
+    /// Whether an earlier mount in the same process has failed.
+    pub is_remounted: bool,
+    /// The boot id of the host's kernel.
+    pub boot_id: [u8; 16],
 }

@@ -9,7 +9,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::leader::Core;
 use crate::registry::Registry;
 use crate::state::MetaState;
-use crate::stored::{DriveCounted, DriveErrorsClear, DriveHistory, DriveTotals};
+use crate::stored::{DriveCounted, DriveErrorsClear, DriveFailed, DriveHistory, DriveTotals};
 use proto::control::DriveStatus;
 use proto::control::drive_health::DriveHealth;
 use proto::{DriveId, NodeId};
@@ -22,6 +22,7 @@ const CLEAN_PASS_INTERVAL_MS: u64 = 60_000;
 
 pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<DriveCounted>();
+    registry.command::<DriveFailed>();
     registry.command::<DriveErrorsClear>();
 }
 
@@ -78,6 +79,12 @@ impl MetaState {
     pub fn drive_errors(&self, id: DriveId) -> Option<DriveErrors> {
         self.slices_of(id).filter_map(|slice| self.drive_histories.get(&slice)?.errors).reduce(sum)
     }
+
+    /// Returns whether a failure of the drive has been recorded since its host booted.
+    pub(crate) fn has_failed_since_boot(&self, status: &DriveStatus) -> bool {
+        let history = self.drive_histories.get(&status.drive);
+        history.and_then(|history| history.failed_in_boot.as_deref()) == Some(&status.health.boot_id[..])
+    }
 }
 
 impl Core {
@@ -89,7 +96,11 @@ impl Core {
             let totals = DriveTotals::of(&status.health);
             let new = totals.beyond(history);
             let may_wait = history.is_some_and(|history| self.has_recent_clean_pass(history));
-            // The end of a scrub job goes first, because a drive with constant errors would otherwise starve it.
+            if (status.failed || status.health.is_remounted) && !state.has_failed_since_boot(status) {
+                let failed = DriveFailed { drive, boot_id: status.health.boot_id.to_vec() };
+                self.propose_internal(ProposalKey::DriveHistory(drive), failed.into());
+            }
+            // The end of a scrub job precedes the counts, because a drive with constant errors would otherwise starve it.
             self.follow_scrub(state, node, status, totals);
             if !new.is_clean() || (new.scrub_passes > 0 && !may_wait) {
                 self.propose_internal(
@@ -148,6 +159,22 @@ impl Apply for DriveCounted {
             let bad_blocks = std::mem::take(&mut history.scrub_findings);
             history.last_scrub = Some(ScrubResult { ended_ms: at, bad_blocks });
         }
+        true
+    }
+}
+
+impl Apply for DriveFailed {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, _: u64) -> bool {
+        if !state.drives.contains_key(&self.drive) {
+            return false;
+        }
+        state.drive_histories.entry(self.drive).or_default().failed_in_boot = Some(self.boot_id.clone());
         true
     }
 }

@@ -10,7 +10,7 @@ use errors::health_codes;
 use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::text::{abbreviate, count as counted};
-use proto::{BranchId, DriveId, Epoch, NodeId, Span};
+use proto::{BranchId, DriveId, Epoch, NodeId, ReplicaLocation, Span};
 use schema::v1::{Health, HealthCheck, ProblemSubject};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +29,8 @@ enum Outlook {
     SurvivorsDiffer,
     /// The same, because too few replicas of some chunk are left.
     TooFewSurvivors,
+    /// The same, because a survivor is in doubt after a failure of its drive. Going on would fence guests that still run.
+    SurvivorRetried,
     Waiting,
     /// A session can recover the branch.
     Ready,
@@ -64,6 +66,7 @@ impl Core {
         let mut is_in_doubt = false;
         let mut all_report = true;
         let mut suffice = true;
+        let mut has_retried = false;
         let mut absent = BTreeSet::new();
         let mut since: Option<u64> = None;
         for config in state.index().layouts.examples(branch).filter(|config| config.number.0 > 0) {
@@ -87,6 +90,7 @@ impl Core {
                 let in_sync = BTreeSet::from_iter(config.in_sync().map(|member| member.location.node));
                 suffice &=
                     has_complete || row.session_settings().survivors_suffice(survivors.len(), in_sync.len());
+                has_retried |= !has_complete && up().any(|member| self.is_retried(state, member.location));
             }
         }
 
@@ -97,6 +101,8 @@ impl Core {
             Outlook::Ready
         } else if !suffice {
             Outlook::TooFewSurvivors
+        } else if has_retried {
+            Outlook::SurvivorRetried
         } else if !absent.is_empty() && self.differences.0.get(&branch) == Some(&since_ms) {
             Outlook::SurvivorsDiffer
         } else if !all_report || (left_ms > 0 && !Bug::SkipAbsenceWait.fires()) {
@@ -105,6 +111,12 @@ impl Core {
             Outlook::Ready
         };
         is_in_doubt.then_some(Doubt { outlook, absent, since_ms, left_ms })
+    }
+
+    /// Returns whether the replica's drive has failed since its host booted.
+    fn is_retried(&self, state: &MetaState, location: ReplicaLocation) -> bool {
+        let status = self.liveness.drive(location.node, location.drive);
+        status.is_some_and(|status| status.health.is_remounted || state.has_failed_since_boot(status))
     }
 
     /// Returns the branches that cannot be served because they are in doubt and a replica is absent.
@@ -158,6 +170,9 @@ impl Core {
                     (format!("another drive has lost flushed data of {volumes}"), by_hand)
                 }
                 Outlook::TooFewSurvivors => (format!("too few replicas of {volumes} are left"), by_hand),
+                Outlook::SurvivorRetried => {
+                    (format!("the other replicas of {volumes} may have lost unflushed writes"), by_hand)
+                }
                 Outlook::Waiting => (
                     format!("recovery of {volumes} goes on without them in {} s", left_ms.div_ceil(1000)),
                     format!("{start}, or wait"),
@@ -168,7 +183,8 @@ impl Core {
                 ),
             };
             let count = counted(waiting().count(), "volume");
-            let text = format!("{count} waiting for replicas on node {name} after a power failure: {reason}");
+            let event = if outlook == Outlook::SurvivorRetried { "drive errors" } else { "a power failure" };
+            let text = format!("{count} waiting for replicas on node {name} after {event}: {reason}");
             let check = HealthCheck::warning(health_codes::AWAITING_ABSENT_HOST, text, action);
             checks.push(HealthCheck {
                 health: Health::Err.into(),

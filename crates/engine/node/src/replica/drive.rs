@@ -71,6 +71,7 @@ pub(crate) struct Drive {
     flush_timer: FlushTimer,
     /// The final report of the previous mount in this process, which metad may not have received.
     earlier_health: Option<DriveHealth>,
+    boot_id: [u8; 16],
     state: StoreState,
     /// The result of the mount. It is kept after the drive fails or closes.
     mount: Option<MountInfo>,
@@ -101,13 +102,20 @@ pub(crate) struct Drive {
 }
 
 impl Drive {
-    pub(super) fn new(now: Time, index: DriveIndex, params: DriveParams, store: Store) -> Drive {
+    pub(super) fn new(
+        now: Time,
+        index: DriveIndex,
+        params: DriveParams,
+        store: Store,
+        boot_id: [u8; 16],
+    ) -> Drive {
         Drive {
             index,
             flush_timer: FlushTimer::new(now, !params.volatile_cache || params.settings.power_loss_protected),
             params,
             store,
             earlier_health: None,
+            boot_id,
             state: StoreState::Mounting,
             mount: None,
             failure: None,
@@ -610,6 +618,8 @@ impl Drive {
             counts: self.earlier_health.unwrap_or_default().counts + self.store.counts(),
             requested_scrub: self.store.requested_scrub(),
             is_scrubbed: self.store.is_scrubbed(),
+            is_remounted: self.earlier_health.is_some(),
+            boot_id: self.boot_id,
         }
     }
 

@@ -130,7 +130,7 @@ impl Drives {
         let index = DriveIndex(retried.unwrap_or(self.all.len()));
         self.by_handle.insert(params.handle, index);
         let settings = params.settings;
-        let drive = Drive::new(now, index, params, store);
+        let drive = Drive::new(now, index, params, store, node.boot_id);
         drive.send(outbox, store::Event::Device(settings));
         drive.send(outbox, store::Event::FullThreshold { percent: self.full_percent });
         drive.limit_map(outbox, self.map_limit);

@@ -125,6 +125,8 @@ fn guest_continues_when_two_drives_fail_together_and_are_retried() {
 #[test]
 fn retried_drives_do_not_fence_the_guest_while_a_sound_replica_is_absent() {
     let (mut cluster, branch) = with_guest(3, 1);
+    // After a power failure, the volume would go on without node 3 after this time.
+    cluster.metad.set(Setting::DownOut(10_000));
     let mut load = Load::start(&mut cluster, 1, 1, 100, Span::millis(300));
     load.drain(&mut cluster);
     cluster.kill(3);

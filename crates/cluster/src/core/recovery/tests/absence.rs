@@ -33,6 +33,19 @@ fn another_power_failure_restarts_the_wait_and_another_leader_does_not() {
 }
 
 #[test]
+fn a_retried_drive_is_no_survivor_until_its_host_has_rebooted() {
+    let (mut fleet, branch) = Fleet::with_volume(3, 32);
+    fleet.node_mut(1).health.is_remounted = true;
+    fleet.run(Span::secs(2));
+    // All daemons restart, so only the metadata knows of the failure.
+    fleet.node_mut(1).health.is_remounted = false;
+    cut_power(&mut fleet, &[1, 2], &[branch]);
+    assert!(check_after(&mut fleet, 400).text.contains("after drive errors"));
+    fleet.node_mut(1).health.boot_id = [1; 16];
+    assert!(check_after(&mut fleet, 2).text.contains("is going on without them"));
+}
+
+#[test]
 fn a_single_survivor_needs_an_administrator() {
     let (mut fleet, branch) = Fleet::with_volume(3, 32);
     cut_power(&mut fleet, &[1], &[branch]);
