@@ -300,6 +300,8 @@ fn register(member: &Member, slices: &mut [(Drive, Superblock)], pool: &str) -> 
     }
     for (slice, superblock) in slices.iter() {
         failed |= remember(member, &slice.path, superblock)?;
+        // The system disk may have been unable to record the failure.
+        failed |= member.mounts.retries.is_waiting(superblock.drive);
     }
     // The slices share the device's cache. Each needs a record of its own, because each mount clears one.
     let is_shared = failed && slices.len() > 1;
