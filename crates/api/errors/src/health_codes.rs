@@ -154,7 +154,7 @@ health_codes! {
 
     /// The drive had an I/O error or hung, and blockd has mounted it again. Look for the cause in the kernel log, and
     /// replace the drive if it keeps failing: the seventh failure is not retried. The count and the warning end after
-    /// a day without a failure, or with `blockctl drive add PATH --no-format`.
+    /// a day without a failure, or with `blockctl drive clear DRIVE`.
     DRIVE_RETRIED "Drive has failed and is in use again"
 
     /// The drive may be missing acknowledged writes. Its replicas are no longer read, and are rebuilt

@@ -11,6 +11,8 @@ use proto::limits::SLICES_MAX;
 const GROW_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for the checks of a new device and for its mount.
 const ADD_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long `drive add` waits for the leader to clear the errors.
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a confirmation waits for the list of drives. A drive can be added without a leader.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -140,7 +142,7 @@ pub struct Add {
     #[arg(long, value_name = "PATH", default_value = local::DEFAULT_SOCKET)]
     socket: PathBuf,
     /// Add a drive that is already formatted, and keep its data. The drive may come from another node of the
-    /// cluster that is down. For a drive that has failed, this also resets the count of its retries.
+    /// cluster that is down. For a drive that has failed, this also resets the counts of its retries and I/O errors.
     #[arg(long)]
     no_format: bool,
     /// Format the drive even if it holds a file system or other known data. The reason is logged.
@@ -203,6 +205,11 @@ impl Add {
             format_size(added.capacity) + &text_if(added.slices > 1, format!(", {} slices", added.slices));
         let mut text = format!("Added drive {id} at {path} ({size})");
         text += &text_if(added.slices < slices && slices > 1, ". This node's blockd is too old for slices");
+        if self.no_format {
+            // Adding a drive needs no leader. Without one, the warning stays and names its own remedy.
+            let cleared = tokio::time::timeout(CLEAR_TIMEOUT, clear_io_errors(context, &id)).await;
+            text += &text_if(matches!(cleared, Ok(Ok(true))), ". Its I/O errors were cleared");
+        }
         // A drive that the cluster knew already has kept its pool.
         let known = match self.pool.filter(|_| self.no_format) {
             Some(wanted) => find(context, &id).await.ok().filter(|drive| drive.pool != wanted),
@@ -319,6 +326,16 @@ async fn clear(context: &Context, query: &str) -> Result<Output> {
     let request = v1::ClearDriveErrorsRequest { drive: drive.id, request_id: request_id() };
     change.send(request, Rpc::clear_drive_errors).await?;
     Ok(change.done("drive.clear/1", format!("Cleared {object}")))
+}
+
+/// Clears the errors of a drive that was added again, and returns whether it did. A repaired connection does not
+/// explain corrupt data, so a drive with checksum errors keeps all its counts.
+async fn clear_io_errors(context: &Context, id: &str) -> Result<bool> {
+    let has_only_io_errors = find(context, id).await?.errors.is_some_and(|errors| errors.checksum == 0);
+    if has_only_io_errors {
+        clear(context, id).await?;
+    }
+    Ok(has_only_io_errors)
 }
 
 pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {

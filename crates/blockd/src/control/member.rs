@@ -393,6 +393,9 @@ impl Member {
                         locked(&self.snapshot).nodes.clone_from(nodes);
                         self.shards.broadcast(|| ToShard::NodeName(self.name()));
                     }
+                    WatchUpdate::DriveCleared(drive) => {
+                        self.mounts.retries.update(|machine, _| machine.on_cleared(*drive))
+                    }
                     WatchUpdate::Access(list) => drop(self.members.send_replace(list.nodes.clone())),
                     _ => {}
                 }

@@ -124,6 +124,13 @@ impl DriveRetries {
         self.drives.remove(&drive);
     }
 
+    /// Forgets the failures of a drive whose errors an administrator has cleared, unless it still needs a mount.
+    pub fn on_cleared(&mut self, drive: DriveId) {
+        if matches!(self.status(drive), Some(RetryStatus::Retried(_))) {
+            self.drives.remove(&drive);
+        }
+    }
+
     /// Returns whether the drive may be mounted without an administrator's request.
     pub fn may_mount(&self, drive: DriveId) -> bool {
         self.drives.get(&drive).is_none_or(|entry| !matches!(entry.phase, Phase::GivenUp | Phase::Removed))
@@ -263,6 +270,16 @@ mod tests {
         let mut retries = failed_once();
         assert!(retries.poll(Time::ZERO + HOUR, |_| true).is_empty());
         assert_eq!(search(&mut retries), Time::ZERO + HOUR + BUSY_INTERVAL);
+    }
+
+    #[test]
+    fn clearing_the_errors_resets_the_count_but_cancels_no_retry() {
+        let mut retries = failed_once();
+        retries.on_cleared(DRIVE);
+        let now = search(&mut retries);
+        retries.on_mounting(now, DRIVE);
+        retries.on_cleared(DRIVE);
+        assert_eq!(retries.status(DRIVE), None);
     }
 
     #[test]

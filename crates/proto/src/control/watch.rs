@@ -158,4 +158,6 @@ pub enum WatchUpdate {
         /// The job that needs a pass, or `None` to return to the usual pace.
         job: Option<JobId>,
     },
+    /// An administrator has cleared the errors of this whole drive, so its failures no longer limit its retries.
+    DriveCleared(DriveId),
 }

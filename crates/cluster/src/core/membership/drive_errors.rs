@@ -7,6 +7,7 @@ use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::leader::Core;
+use crate::core::tables::changelog::Change;
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{DriveCounted, DriveErrorsClear, DriveFailed, DriveHistory, DriveTotals};
@@ -192,6 +193,8 @@ impl Apply for DriveErrorsClear {
                 history.errors = None;
             }
         }
+        let cleared = Change::Cleared(state.drives[&self.drive].node, state.whole_drive(self.drive));
+        state.record_change(cleared);
         Ok(AdminResponse::Done)
     }
 

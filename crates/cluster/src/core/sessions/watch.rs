@@ -191,6 +191,7 @@ struct ChangeSet {
     chunks: BTreeMap<BranchId, BTreeSet<ChunkIndex>>,
     resized: BTreeSet<BranchId>,
     fenced: Vec<(NodeId, BranchId, Epoch)>,
+    cleared: Vec<(NodeId, DriveId)>,
     garbage: BTreeSet<DriveId>,
     views: BTreeSet<BranchId>,
     lists: BTreeSet<(DriveId, BranchId)>,
@@ -253,6 +254,9 @@ impl Core {
         }
         for (node, branch, epoch) in &changed.fenced {
             self.notify(*node, WatchUpdate::Fenced { branch: *branch, epoch: *epoch });
+        }
+        for (node, drive) in &changed.cleared {
+            self.notify(*node, WatchUpdate::DriveCleared(*drive));
         }
         for (branch, chunks) in &changed.chunks {
             let chunks: Vec<ChunkIndex> = chunks.iter().copied().collect();
@@ -509,6 +513,7 @@ fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
             Change::Chunks(branch, chunks) => set.chunks.entry(*branch).or_default().extend(chunks),
             Change::Resized(branch) => drop(set.resized.insert(*branch)),
             Change::Fenced(node, branch, epoch) => set.fenced.push((*node, *branch, *epoch)),
+            Change::Cleared(node, drive) => set.cleared.push((*node, *drive)),
             Change::Garbage(drive) => drop(set.garbage.insert(*drive)),
             Change::Views(branch) => drop(set.views.insert(*branch)),
             Change::RetentionList(drive, branch) => drop(set.lists.insert((*drive, *branch))),

@@ -26,6 +26,8 @@ pub enum Change {
     Fenced(NodeId, BranchId, Epoch),
     /// The replicas that the drive has to erase.
     Garbage(DriveId),
+    /// The errors of the node's drive were cleared.
+    Cleared(NodeId, DriveId),
     /// The branch's generations, which its session must learn.
     Views(BranchId),
     /// A job on the branch started or ended.

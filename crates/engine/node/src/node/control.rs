@@ -139,6 +139,8 @@ impl Node {
                     drive.send(outbox, store::Event::ScrubJob(job));
                 }
             }
+            // The process keeps the retries for all its shards.
+            WatchUpdate::DriveCleared(_) => {}
             WatchUpdate::FullThreshold { percent } => drives.set_full_percent(percent, outbox),
             WatchUpdate::MapLimit { bytes } => drives.set_map_limit(bytes, outbox),
             WatchUpdate::RebuildSchedule(schedule) => self.resyncs.set_schedule(now, schedule),

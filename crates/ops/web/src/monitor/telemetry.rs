@@ -197,10 +197,7 @@ fn retry_check(node: &str, activity: &DriveActivity) -> Option<HealthCheck> {
         count => format!("{count} times"),
     };
     let text = format!("Drive {drive} on node {node} has failed {times}, and is in use again");
-    let action = format!(
-        "check the kernel log of {node}; the warning ends after a day without a failure, or with blockctl drive add \
-         --no-format PATH --node {node}"
-    );
+    let action = format!("check the kernel log of {node}, and then run blockctl drive clear {drive}");
     Some(
         HealthCheck::warning(health_codes::DRIVE_RETRIED, text, action)
             .about(ProblemSubject::of_drive(drive)),

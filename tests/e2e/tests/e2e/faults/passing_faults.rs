@@ -42,15 +42,15 @@ fn guest_continues_after_a_write_error_on_each_of_two_hosts() -> Result<()> {
     // Adding a mounted drive succeeds only if it has failures to reset, so this shows that they outlast a restart.
     cluster.signal("n2", "TERM")?;
     cluster.start("n2")?;
-    for (node, _) in &disks {
-        cluster
-            .command(&format!("drive add --no-format --node {node}"))
-            .arg(cluster.drive_path(node))
-            .run()?;
-    }
+    wait_for_warning(&cluster, "n2")?;
+    cluster.command("drive add --no-format --node n2").arg(cluster.drive_path("n2")).run()?;
+    cluster.command("drive clear").arg(cluster.drive_path("n3")).run()?;
     eventually(60, || {
         let problems = cluster.json("status")?["problems"].to_string();
-        ensure!(!problems.contains("DRIVE_RETRIED"), "{problems}");
+        ensure!(
+            !problems.contains("DRIVE_RETRIED") && !problems.contains("on node n3 has had errors"),
+            "{problems}"
+        );
         Ok(())
     })?;
     cluster.destroy()
