@@ -10,7 +10,7 @@
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
-use super::uncompared::{Candidate, UncomparedChoice};
+use super::uncompared::{Candidate, UncomparedChoice, agree};
 use crate::index::{Arena, LookupId, SearchId};
 use crate::io::parts::{Part, ReadData, covers, to_parts};
 use crate::io::split::ChunkRange;
@@ -156,6 +156,8 @@ struct Segment {
     bad: usize,
     /// The tried replicas that are uncompared, and that serve the range if no other one does.
     uncompared: Vec<Candidate>,
+    /// The responses of such replicas in this round, no two of which agree.
+    unconfirmed: Vec<(ReplicaLocation, Vec<Part>)>,
     /// The blocks were corrupt on all in-sync replicas in the previous round.
     was_bad: bool,
 }
@@ -608,7 +610,7 @@ impl Chain {
         let Some(configuration) = self.levels[segment.level].chunks.get(&search.chunk) else { return false };
         let is_in_sync =
             |wanted: ReplicaLocation| configuration.in_sync().any(|member| member.location == wanted);
-        let has_peer = segment.uncompared.iter().any(|other| is_in_sync(*other));
+        let has_peer = segment.uncompared.iter().any(|other| !other.in_doubt && is_in_sync(other.location));
         if segment.unconfirmed.is_empty() && !has_peer {
             return true;
         }
@@ -619,7 +621,8 @@ impl Chain {
             && segment.unconfirmed.iter().any(|(_, other)| agree(other, &parts, absent_is_zero))
         {
             // The earlier replicas are needed again for the blocks that are bad on this one.
-            let earlier = segment.unconfirmed.drain(..).map(|(location, _)| location);
+            let earlier =
+                segment.unconfirmed.drain(..).map(|(location, _)| Candidate { location, in_doubt: false });
             segment.uncompared.extend(earlier);
             return true;
         }

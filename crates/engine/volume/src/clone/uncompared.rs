@@ -2,7 +2,8 @@
 //!
 //! A reader without a session cannot find out which of them has lost flushed writes. metad starts a session that
 //! compares them, so the reader waits for that. The wait is limited, because an absent peer or a metad without a
-//! quorum can prevent the comparison.
+//! quorum can prevent the comparison, and a large volume takes longer. After the wait, the reader accepts only blocks
+//! on which two replicas [agree].
 //!
 //! If the replicas have lost power, the reader waits without a limit, as their own volume does. The comparison is then
 //! minutes away whenever a host boots late, and a power loss is when drives lose flushed writes.
