@@ -131,6 +131,19 @@ fn a_leader_that_stays_stalled_still_finds_a_dead_node() {
 }
 
 #[test]
+fn a_leader_that_stalls_again_and_again_still_finds_a_dead_node() {
+    let mut fleet = Fleet::new(3);
+    run_working(&mut fleet, 10);
+    fleet.node_mut(2).heartbeats_lost = true;
+    fleet.kill(3);
+    for _ in 0..12 {
+        fleet.run(Span::secs(3));
+        fleet.service.note_working(fleet.now);
+    }
+    assert_eq!([2, 3].map(|n| fleet.state.node_down(NodeId(n))), [false, true]);
+}
+
+#[test]
 fn a_paused_leader_does_not_mark_nodes_down() {
     let mut fleet = Fleet::new(3);
     fleet.now = fleet.now + Span::secs(60);

@@ -53,6 +53,8 @@ pub(crate) struct Liveness {
     pub(crate) heartbeats: BTreeMap<NodeId, LastHeartbeat>,
     /// Since when each node has reached fewer than half of its live peers.
     isolated_since: BTreeMap<NodeId, Time>,
+    /// Since when each node that is up has been neither heard nor reached, while other nodes were heard.
+    missed_since: BTreeMap<NodeId, Time>,
     /// Since when each node has been continuously alive and connected. Used for flap damping.
     stable_since: BTreeMap<NodeId, Time>,
     /// Since when each drive has not been serving although its node is alive.
@@ -234,7 +236,24 @@ impl Core {
         }
     }
 
+    /// Returns whether the other nodes have missed this one for long. That holds against it even if this leader stalls
+    /// too often to ever listen for a full period.
+    fn check_missed(&mut self, state: &MetaState, id: NodeId, period: Span) -> bool {
+        let now = self.now;
+        let is_heard = |node: NodeId| self.liveness.current(now, period, node).is_some();
+        let is_missed = !state.node_down(id)
+            && !is_heard(id)
+            && self.liveness.heartbeats.keys().copied().any(is_heard)
+            && !self.liveness.is_reached(now, state, id);
+        if !is_missed {
+            self.liveness.missed_since.remove(&id);
+            return false;
+        }
+        now.since(*self.liveness.missed_since.entry(id).or_insert(now)) >= STALL_MAX.max(period)
+    }
+
     fn check_node(&mut self, state: &MetaState, id: NodeId, period: Span) {
+        let is_missed = self.check_missed(state, id, period);
         let node = &state.nodes()[&id];
         let heartbeat = self.liveness.heartbeats.get(&id);
         let since = match self.liveness.first_heartbeat {
@@ -242,14 +261,16 @@ impl Core {
             None => (self.leader_since + FIRST_HEARTBEAT_WAIT).max(self.since),
         };
         let last = heartbeat.map_or(since, |h| h.at.max(since));
-        let silent = self.now.since(last) >= period;
+        let silent = is_missed || self.now.since(last) >= period;
         let isolated_since = self.liveness.isolated_since.get(&id).copied();
         let isolated = isolated_since.is_some_and(|t| !silent && self.now.since(t.max(self.since)) >= period);
         let expected_changes = node.changes;
         if silent || isolated_since.is_some() {
             self.liveness.stable_since.remove(&id);
         }
-        if node.down.is_none() && (isolated || (silent && !self.is_silence_excused(state, id, last))) {
+        if node.down.is_none()
+            && (isolated || is_missed || (silent && !self.is_silence_excused(state, id, last)))
+        {
             let cause = if silent { DownCause::NoHeartbeat } else { DownCause::Isolated };
             self.propose_internal(
                 ProposalKey::Node(id),
