@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A heartbeat proves that two processes overlap if it arrives this long after the second one's first request. An
 /// earlier heartbeat may have been sent by a process that has exited since.
 const OVERLAP: Span = Span::secs(3);
+/// The time that a running process gets to send its first heartbeat to a new leader.
+const FIND_LEADER: Span = Span::millis(1500);
 /// A process that has not repeated its request for this long is forgotten.
 const FORGET_AFTER: Span = Span::secs(10);
 
@@ -39,6 +41,13 @@ pub(crate) struct Succession {
     contenders: BTreeMap<(NodeId, String, u64), Contender>,
     /// When and at which address each node last had a process admitted.
     admitted: BTreeMap<NodeId, (Time, String)>,
+}
+
+impl Succession {
+    /// Returns whether a process of the node has asked this leader for admission. It sends no heartbeat while it waits.
+    pub(crate) fn has_seen(&self, node: NodeId) -> bool {
+        self.admitted.contains_key(&node) || self.contenders.keys().any(|(id, ..)| *id == node)
+    }
 }
 
 impl Core {
@@ -80,8 +89,13 @@ impl Core {
         let must_wait = if has_moved || contender.is_inherited {
             !self.is_silent(state, request)
         } else {
+            let may_be_searching = now < self.leader_since + FIND_LEADER
+                && !self.liveness.heartbeats.contains_key(&id)
+                && node.process.0 > 0
+                && node.down.is_none()
+                && !node.is_stopped();
             // An ordinary restart does not wait, because the watch stream has closed with its process.
-            heard_at.is_some()
+            heard_at.is_some() || may_be_searching
         };
         // A process that has just been admitted has had no time for a heartbeat.
         let has_rival = self.succession.admitted.get(&id).is_some_and(|(at, address)| {

@@ -172,7 +172,7 @@ impl Core {
         let is_unproven = self.worked_at.is_some_and(|at| at < overdue_at && self.now < at + STALL_MAX);
         let is_searching = self.now < self.leader_since + FIRST_HEARTBEAT_WAIT
             && !self.liveness.heartbeats.contains_key(&node)
-            && self.liveness.is_reached(self.now, state, node);
+            && (self.liveness.is_reached(self.now, state, node) || self.succession.has_seen(node));
         is_unproven || is_searching
     }
 

@@ -61,12 +61,15 @@ fn a_known_clone_stays_out_while_the_original_is_down() {
 }
 
 #[test]
-fn a_restart_is_admitted_at_once_even_by_a_new_leader() {
+fn a_restart_is_admitted_at_once_unless_the_old_process_may_be_looking_for_a_new_leader() {
     let mut fleet = Fleet::new(3);
     fleet.kill(3);
     assert_eq!(admit(&mut fleet, request(OLD, Attempt::First)), Ok(()));
     fleet.change_leader();
-    assert_eq!(admit(&mut fleet, request(OLD, Attempt::First)), Ok(()));
+    assert_eq!(admit(&mut fleet, request(OLD, Attempt::First)), WAIT);
+    fleet.run(Span::secs(4));
+    assert!(!fleet.state.node_down(NodeId(3)), "the wait is not held against the node");
+    assert_eq!(admit(&mut fleet, request(OLD, Attempt::Deferred)), Ok(()));
 }
 
 #[test]
