@@ -44,6 +44,8 @@ const RESERVE_BYTES: u64 = 32 << 20;
 const BIND_WAIT: Duration = Duration::from_secs(10);
 /// How long requests on the local socket may take to finish once Raft has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long each step of the search for the original of a clone may delay the start.
+const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The file in the state directory that holds the advertised address of the previous start.
 const ADVERTISED_FILE: &str = "advertised";
 
@@ -169,7 +171,7 @@ impl Host {
     }
 }
 
-/// Fails if this metad has a new `address` although it still responds at its previous one, or has ever done so. The
+/// Fails if this metad already responds on another host at its previous address, or has ever done so. The
 /// clone of a sole voter needs no votes, and would lead a second cluster with the same nodes.
 async fn check_not_clone(
     dir: &LockedDir,
@@ -178,14 +180,15 @@ async fn check_not_clone(
 ) -> anyhow::Result<()> {
     let previous = dir.read(ADVERTISED_FILE)?;
     let has_moved = previous.as_deref() != Some(address);
-    if has_moved
+    if (has_moved || is_elsewhere(address).await)
         && dir.read(CLONE_FILE)?.is_none()
         && let (Some(previous), Some(credential)) = (previous, credential)
         && let Subject::Metad(id) = credential.identity().subject
     {
         // This process accepts no connections yet, so it cannot respond to itself under another name.
         let security = Security::Metad(Tls::new(credential.clone())?, id);
-        if api::tls::connect(&previous, &security).await.is_ok() {
+        let call = tokio::time::timeout(CLONE_CHECK_TIMEOUT, api::tls::connect(&previous, &security));
+        if matches!(call.await, Ok(Ok(_))) {
             dir.write(CLONE_FILE, &format!("This host is a clone of metad {id} at {previous}"))?;
         }
     }
@@ -198,6 +201,13 @@ async fn check_not_clone(
         dir.write(ADVERTISED_FILE, address)?;
     }
     Ok(())
+}
+
+/// Returns whether `address` belongs to no interface of this host, as on a clone whose configuration is unchanged.
+async fn is_elsewhere(address: &str) -> bool {
+    let lookup = tokio::time::timeout(CLONE_CHECK_TIMEOUT, tokio::net::lookup_host(address));
+    let Ok(Ok(mut found)) = lookup.await else { return false };
+    found.all(|one| std::net::UdpSocket::bind((one.ip(), 0)).is_err())
 }
 
 /// Binds the dashboard's port. If that was not configured and is taken, metad runs without a dashboard, because an
@@ -317,4 +327,15 @@ async fn bind(
     };
     dir.write(file, &format!("{}\n", listener.local_addr()?))?;
     Ok(listener)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_elsewhere;
+
+    #[tokio::test]
+    async fn an_address_of_another_host_is_recognized() {
+        assert!(is_elsewhere("203.0.113.77:7400").await);
+        assert!(!is_elsewhere("127.0.0.1:7400").await);
+    }
 }
