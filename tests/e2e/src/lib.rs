@@ -53,6 +53,7 @@ pub mod guide;
 mod host;
 mod json;
 pub mod load;
+pub mod namespaces;
 mod network;
 pub mod prerequisites;
 pub mod qemu;

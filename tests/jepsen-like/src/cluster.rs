@@ -2,11 +2,12 @@
 //! network namespace.
 
 use crate::faults::corruption::corrupt;
-use crate::faults::network::{address, command_on};
+use crate::faults::network::address;
 use crate::faults::plan::{METADS, Process, TargetState, forgetful, machine};
 use crate::options::{Options, skip};
 use crate::rng::Rng;
 use anyhow::{Result, bail};
+use e2e::namespaces::command_on;
 use e2e::{Json, Run, eventually, files};
 use proto::limits::BLOCK;
 use rustix::process::Signal;

@@ -4,22 +4,14 @@
 //! removes their networks. The host's network is never modified.
 
 use anyhow::{Context, Result};
+use e2e::namespaces::{TOOLS, sandbox};
 use e2e::{Run, eventually, prerequisites};
 use signal_hook::consts::{SIGCHLD, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 
-const TOOLS: [&str; 6] = ["ip", "tc", "nft", "unshare", "nsenter", "setpriv"];
 const FOLDER: &str = "jepsen-like-";
-
-fn enter() -> Command {
-    let mut c = Command::new("setpriv");
-    // If this process is killed, `unshare` is killed too, and with it process 1.
-    c.args(["--pdeathsig", "KILL", "unshare"]);
-    c.args(["--net", "--mount", "--pid", "--fork", "--kill-child=KILL", "--mount-proc"]);
-    c
-}
 
 /// Returns the reason why the sandbox cannot be created, if there is one.
 pub fn missing() -> Option<String> {
@@ -29,7 +21,7 @@ pub fn missing() -> Option<String> {
     // Try the kernel features that the run needs: veth, bridges, nftables and traffic shaping.
     let script = "ip link add v0 type veth peer name v1 && ip link add br0 type bridge && \
                   nft add table inet t && tc qdisc add dev v0 root tbf rate 1mbit burst 16kb latency 1s";
-    let error = enter().args(["sh", "-c", script]).stdin(Stdio::null()).run().err()?;
+    let error = sandbox().args(["sh", "-c", script]).stdin(Stdio::null()).run().err()?;
     Some(format!("cannot create network namespaces; run as root: {error:#}").replace('\n', " "))
 }
 
@@ -71,7 +63,7 @@ fn remove_stale_dirs(parent: &Path) {
 
 /// Reruns this program inside the sandbox, with some options overridden. SIGINT and SIGTERM kill it immediately.
 pub fn run_inside(overrides: &[(&str, &Path)]) -> Result<ExitStatus> {
-    let mut command = enter();
+    let mut command = sandbox();
     command.arg(std::env::current_exe().context("cannot locate this program")?);
     command.args(std::env::args_os().skip(1));
     command.args(overrides.iter().flat_map(|(option, path)| [option.as_ref(), path.as_os_str()]));

@@ -6,9 +6,10 @@
 use crate::faults::plan::TargetState;
 use anyhow::Result;
 use e2e::Run;
+use e2e::namespaces::{Switch, command_on, create_nodes};
 use std::fmt::Write as _;
-use std::process::Command;
 
+const SWITCH: Switch = Switch(0);
 /// The tc parameters of a slow link, whose rate is far below that of the guests' writes.
 const SLOW_LINK: [&str; 6] = ["rate", "2mbit", "burst", "16kb", "latency", "2s"];
 
@@ -18,37 +19,13 @@ pub struct Network {
 }
 
 pub fn address(node: u32) -> String {
-    format!("10.77.0.{node}")
-}
-
-/// Returns a command that runs its arguments in a node's network namespace.
-pub fn command_on(node: u32) -> Command {
-    let mut c = Command::new("nsenter");
-    c.arg(format!("--net=/run/netns/n{node}"));
-    c
-}
-
-fn ip(words: &str) -> Result<()> {
-    Command::new("ip").words(words).run().map(drop)
+    SWITCH.address(node)
 }
 
 impl Network {
     /// Creates the network. Call this only inside the sandbox, because it mounts over `/run`.
     pub fn new(nodes: u32) -> Result<Network> {
-        // `ip netns` stores its names in /run, so use a private one.
-        Command::new("mount").words("-t tmpfs tmpfs /run").run()?;
-        ip("link set lo up")?;
-        ip("link add br0 type bridge")?;
-        ip(&format!("addr add {}/24 dev br0", address(254)))?;
-        ip("link set br0 up")?;
-        for n in 1..=nodes {
-            ip(&format!("netns add n{n}"))?;
-            ip(&format!("link add v{n} type veth peer name eth0 netns n{n}"))?;
-            ip(&format!("link set v{n} master br0 up"))?;
-            ip(&format!("-n n{n} addr add {}/24 dev eth0", address(n)))?;
-            ip(&format!("-n n{n} link set eth0 up"))?;
-            ip(&format!("-n n{n} link set lo up"))?;
-        }
+        create_nodes(nodes, &[SWITCH])?;
         Ok(Network { nodes, applied: TargetState::default() })
     }
 
@@ -58,7 +35,14 @@ impl Network {
             let slow = target.slow.contains(&n);
             if slow != self.applied.slow.contains(&n) {
                 let mut tc = command_on(n);
-                tc.args(["tc", "qdisc", if slow { "add" } else { "del" }, "dev", "eth0", "root"]);
+                tc.args([
+                    "tc",
+                    "qdisc",
+                    if slow { "add" } else { "del" },
+                    "dev",
+                    &SWITCH.interface(),
+                    "root",
+                ]);
                 if slow {
                     tc.arg("tbf").args(SLOW_LINK);
                 }

@@ -1,0 +1,81 @@
+//! A sandbox of private PID, mount and network namespaces, and networks of nodes inside it.
+//!
+//! The sandbox's first program is its process 1. However that exits, the kernel then kills all its descendants, and
+//! removes their mounts and networks.
+
+use crate::Run;
+use anyhow::Result;
+use std::process::Command;
+
+/// The programs that create the sandbox and its networks, and that inject faults into them.
+pub const TOOLS: [&str; 6] = ["ip", "tc", "nft", "unshare", "nsenter", "setpriv"];
+
+/// Returns a command that runs its arguments in a new sandbox. Needs root.
+pub fn sandbox() -> Command {
+    let mut command = Command::new("setpriv");
+    // If this process is killed, `unshare` is killed too, and with it process 1.
+    command.words("--pdeathsig KILL unshare --net --mount --pid --fork --kill-child=KILL --mount-proc");
+    command
+}
+
+/// Returns a command that runs its arguments in a node's network namespace.
+pub fn command_on(node: u32) -> Command {
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--net=/run/netns/n{node}"));
+    command
+}
+
+/// A bridge that joins all nodes. Its number is the third part of its IP addresses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Switch(pub u8);
+
+impl Switch {
+    /// Returns a node's IP address.
+    pub fn address(self, node: u32) -> String {
+        format!("10.77.{}.{node}", self.0)
+    }
+
+    /// Returns the IP address at which the nodes reach the sandbox's other programs.
+    pub fn own_address(self) -> String {
+        self.address(254)
+    }
+
+    /// Returns the name of the switch's end of a node's link.
+    pub fn port(self, node: u32) -> String {
+        format!("p{}n{node}", self.0)
+    }
+
+    /// Returns the name of the node's end of that link.
+    pub fn interface(self) -> String {
+        format!("eth{}", self.0)
+    }
+}
+
+/// Creates a network namespace for each of the nodes 1 to `nodes`, with a link to each switch.
+///
+/// Call this only inside the sandbox, because it mounts an empty tmpfs over `/run`.
+pub fn create_nodes(nodes: u32, switches: &[Switch]) -> Result<()> {
+    let ip = |args: &str| Command::new("ip").words(args).run();
+    // `ip netns` stores its names in /run.
+    Command::new("mount").words("-t tmpfs tmpfs /run").run()?;
+    ip("link set lo up")?;
+    for n in 1..=nodes {
+        ip(&format!("netns add n{n}"))?;
+        ip(&format!("-n n{n} link set lo up"))?;
+    }
+    for switch in switches {
+        let bridge = format!("br{}", switch.0);
+        let interface = switch.interface();
+        ip(&format!("link add {bridge} type bridge"))?;
+        ip(&format!("addr add {}/24 dev {bridge}", switch.own_address()))?;
+        ip(&format!("link set {bridge} up"))?;
+        for n in 1..=nodes {
+            let port = switch.port(n);
+            ip(&format!("link add {port} type veth peer name {interface} netns n{n}"))?;
+            ip(&format!("link set {port} master {bridge} up"))?;
+            ip(&format!("-n n{n} addr add {}/24 dev {interface}", switch.address(n)))?;
+            ip(&format!("-n n{n} link set {interface} up"))?;
+        }
+    }
+    Ok(())
+}
