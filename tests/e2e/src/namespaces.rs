@@ -3,12 +3,14 @@
 //! The sandbox's first program is its process 1. However that exits, the kernel then kills all its descendants, and
 //! removes their mounts and networks.
 
-use crate::Run;
-use anyhow::Result;
+use crate::{Host, Run};
+use anyhow::{Context, Result};
 use std::process::Command;
 
 /// The programs that create the sandbox and its networks, and that inject faults into them.
 pub const TOOLS: [&str; 6] = ["ip", "tc", "nft", "unshare", "nsenter", "setpriv"];
+/// Set in a process that [`rerun_test`] has started.
+const INSIDE: &str = "BLOCKD_IN_NAMESPACE";
 
 /// Returns a command that runs its arguments in a new sandbox. Needs root.
 pub fn sandbox() -> Command {
@@ -16,6 +18,19 @@ pub fn sandbox() -> Command {
     // If this process is killed, `unshare` is killed too, and with it process 1.
     command.words("--pdeathsig KILL unshare --net --mount --pid --fork --kill-child=KILL --mount-proc");
     command
+}
+
+/// Returns whether [`rerun_test`] has started this process.
+pub fn is_inside() -> bool {
+    std::env::var_os(INSIDE).is_some()
+}
+
+/// Runs the current test, which must be an ignored one, as the argument of `wrapper`, such as [`sandbox`].
+pub fn rerun_test(host: &Host, wrapper: &mut Command) -> Result<()> {
+    // The test harness names each thread after its test.
+    let test = std::thread::current().name().context("unnamed test")?.to_owned();
+    wrapper.arg(std::env::current_exe()?).words("--ignored --nocapture --exact").arg(test);
+    wrapper.env(INSIDE, "1").env("BLOCKD_BIN_DIR", host.bin_dir()).run_attached()
 }
 
 /// Returns a command that runs its arguments in a node's network namespace.

@@ -11,15 +11,13 @@ use super::power_loss::forgetful::{Disk, NEEDS};
 use crate::REPLICAS;
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::Settings;
-use e2e::{Cluster, Host, Json, Run, prerequisites};
+use e2e::{Cluster, Host, Json, Run, namespaces, prerequisites};
 use load::bench::{self, Job, Measurement, Pattern};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 const GUESTS: u32 = 20;
 const NODES: u32 = 7;
-/// Set in the process that runs inside the namespace.
-const INSIDE: &str = "BLOCKD_IN_NETWORK_NAMESPACE";
 /// The log messages of a node that stops using a replica or loses a link.
 const DROPPED: &str = "marking replicas stale";
 const LINK_DOWN: &str = "link down";
@@ -29,12 +27,8 @@ const LINK_DOWN: &str = "link down";
 fn twenty_guests_fill_a_gigabit_link_and_only_a_slow_drive_is_dropped() -> Result<()> {
     let host = Host::optimized_with_test_tools()?;
     prerequisites::require(&["ip", "tc"])?;
-    if std::env::var_os(INSIDE).is_none() {
-        // The test harness names each thread after its test.
-        let test = std::thread::current().name().context("unnamed test")?.to_owned();
-        let mut again = Command::new("unshare");
-        again.arg("--net").arg(std::env::current_exe()?).words("--ignored --nocapture --exact").arg(test);
-        return again.env(INSIDE, "1").env("BLOCKD_BIN_DIR", host.bin_dir()).run_attached();
+    if !namespaces::is_inside() {
+        return namespaces::rerun_test(&host, Command::new("unshare").arg("--net"));
     }
     let mbit = setting("BLOCKD_LINK_MBIT", 1000)?;
     let secs = setting("BLOCKD_LINK_SECS", 60)?;

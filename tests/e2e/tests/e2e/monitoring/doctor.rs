@@ -4,14 +4,12 @@ use super::status;
 use crate::MIB;
 use crate::faults::power_loss::{forgetful::NEEDS, mount};
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Host, Json, Process, Run, eventually, prerequisites, qemu};
+use e2e::{Cluster, Host, Json, Process, Run, eventually, namespaces, prerequisites, qemu};
 use serde_json::Value;
 use std::process::Command;
 
 /// Longer than the minute over which nodes average their drives' latencies.
 const TIMEOUT_SECS: u64 = 120;
-/// Set in the process that runs inside the network namespace.
-const INSIDE: &str = "BLOCKD_IN_NETWORK_NAMESPACE";
 
 /// Runs `doctor` until its verdict has `code` and contains all `phrases`. Returns the whole report.
 fn expect(cluster: &Cluster, args: &str, code: &str, phrases: &[&str]) -> Result<Value> {
@@ -345,12 +343,8 @@ impl RemoteHost {
 fn doctor_names_an_mtu_mismatch_and_a_one_way_partition() -> Result<()> {
     let host = Host::shared()?;
     prerequisites::require(&["ip", "nft", "ping"])?;
-    if std::env::var_os(INSIDE).is_none() {
-        // The test harness names each thread after its test.
-        let test = std::thread::current().name().context("unnamed test")?.to_owned();
-        let mut again = Command::new("unshare");
-        again.arg("--net").arg(std::env::current_exe()?).words("--ignored --nocapture --exact").arg(test);
-        return again.env(INSIDE, "1").env("BLOCKD_BIN_DIR", host.bin_dir()).run_attached();
+    if !namespaces::is_inside() {
+        return namespaces::rerun_test(&host, Command::new("unshare").arg("--net"));
     }
     let run = |line: &str| Command::new("sh").args(["-c", line]).run();
     run("ip link set lo up")?;

@@ -1,26 +1,19 @@
 //! Freeing space in a repository needs no space.
 
 use crate::{MIB, TestRng};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use client::nbd_client::{Client, Settings};
-use e2e::{Host, Json, Run, prerequisites};
+use e2e::{Host, Json, Run, namespaces, prerequisites};
 use rand::{RngCore, SeedableRng};
 use std::process::Command;
-
-/// Set when the test runs in its own mount namespace.
-const INSIDE: &str = "BLOCKD_TEST_HAS_MOUNT_NAMESPACE";
 
 #[test]
 #[ignore = "needs user namespaces"]
 fn backups_are_deleted_and_pruned_on_a_full_file_system() -> Result<()> {
     let host = Host::shared()?;
     prerequisites::require(&["unshare", "mount"])?;
-    if std::env::var_os(INSIDE).is_none() {
-        // The test harness names each thread after its test.
-        let test = std::thread::current().name().context("unnamed test")?.to_owned();
-        let mut again = Command::new("unshare");
-        again.arg("-Urm").arg(std::env::current_exe()?).words("--ignored --nocapture --exact").arg(test);
-        return again.env(INSIDE, "1").env("BLOCKD_BIN_DIR", host.bin_dir()).run_attached();
+    if !namespaces::is_inside() {
+        return namespaces::rerun_test(&host, Command::new("unshare").arg("-Urm"));
     }
     let cluster = host.cluster(1).start()?;
     cluster.ctl("dev up --backup")?;
