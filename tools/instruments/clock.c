@@ -1,4 +1,4 @@
-// Moves two clocks of a process ahead: the date, and the raw monotonic clock on which metad counts the cluster's uptime.
+// Moves two clocks of a process: the date, and the raw monotonic clock on which metad counts the cluster's uptime.
 // The clocks of leases, of Raft and of network timeouts keep their pace. faketime cannot tell the monotonic clocks apart.
 //
 // Load it with LD_PRELOAD. BLOCKD_CLOCK_FILE names a file with the two offsets, which all processes of a cluster map,
@@ -35,8 +35,9 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     int status = real_clock_gettime(clock, time);
     if (status != 0 || (clock != CLOCK_REALTIME && clock != CLOCK_MONOTONIC_RAW)) return status;
     uint64_t ms = clock == CLOCK_REALTIME ? ahead->date_ms : ahead->uptime_ms;
-    uint64_t nanos = time->tv_nsec + ms * 1000000;
-    time->tv_sec += nanos / 1000000000;
+    // The sum wraps around if the offset is negative.
+    uint64_t nanos = time->tv_sec * UINT64_C(1000000000) + time->tv_nsec + ms * 1000000;
+    time->tv_sec = nanos / 1000000000;
     time->tv_nsec = nanos % 1000000000;
     return 0;
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 /// The milliseconds in a minute.
 pub const MINUTE_MS: u64 = 60_000;
 
-/// By how much each clock is ahead. The library has the same layout.
+/// By how much each clock is ahead, in two's complement. The library has the same layout.
 #[repr(C)]
 struct Offsets {
     date_ms: AtomicU64,
@@ -49,7 +49,7 @@ impl Clock {
 
     /// Returns the programs' date in Unix milliseconds.
     pub fn date_ms(&self) -> Result<u64> {
-        Ok(u64::try_from(UNIX_EPOCH.elapsed()?.as_millis())? + self.ahead.date_ms.load(SeqCst))
+        Ok(u64::try_from(UNIX_EPOCH.elapsed()?.as_millis())?.wrapping_add(self.ahead.date_ms.load(SeqCst)))
     }
 
     /// Moves the date to the next multiple of `period_ms`, and returns that date. The uptime stays behind.
@@ -58,6 +58,11 @@ impl Clock {
         let next_ms = (now_ms + 1).next_multiple_of(period_ms);
         self.ahead.date_ms.fetch_add(next_ms - now_ms, SeqCst);
         Ok(next_ms)
+    }
+
+    /// Makes the programs' date differ from the real one by `offset_ms`, which may be negative.
+    pub fn set_date_offset(&self, offset_ms: i64) {
+        self.ahead.date_ms.store(offset_ms.cast_unsigned(), SeqCst);
     }
 
     /// Adds all skipped time to the uptime. To the leader, this looks like a pause of its process: seals in progress
