@@ -51,7 +51,7 @@ impl Record {
 
     /// Reads the export at `uri`. [`Record::check`] then requires that this was the disk's state during `capture`.
     pub fn sample(&self, capture: Capture, layout: &Layout, uri: &str) -> Result<()> {
-        let mut client = connect(uri)?;
+        let mut client = connect(uri, Settings::default())?;
         let mut values = Vec::new();
         for span in layout.regions() {
             let bytes = client.read(span.first * BLOCK, usize::try_from(span.count * BLOCK)?)?;
@@ -95,10 +95,23 @@ impl Layout {
     }
 }
 
+/// A cluster to which guests can connect.
+pub trait Exports: Sync {
+    /// Returns the NBD URI of `volume` on `node`.
+    fn uri(&self, node: &str, volume: &str) -> String;
+}
+
+impl Exports for Cluster {
+    fn uri(&self, node: &str, volume: &str) -> String {
+        Cluster::uri(self, node, volume)
+    }
+}
+
 /// An NBD client with one request in flight. Like QEMU, it repeats a request after a lost connection.
 pub struct Guest<'a> {
     pub layout: Layout,
-    cluster: &'a Cluster,
+    pub settings: Settings,
+    cluster: &'a dyn Exports,
     record: &'a Record,
     client: Option<Client>,
     rng: TestRng,
@@ -109,9 +122,10 @@ pub struct Guest<'a> {
 
 impl<'a> Guest<'a> {
     /// Returns a guest that attaches with its first request.
-    pub fn new(layout: Layout, cluster: &'a Cluster, record: &'a Record) -> Self {
+    pub fn new(layout: Layout, cluster: &'a dyn Exports, record: &'a Record) -> Self {
         let rng = TestRng::seed_from_u64(layout.number.0.into());
-        Guest { layout, cluster, record, client: None, rng, commits: 0, latencies: Vec::new() }
+        let settings = Settings::default();
+        Guest { layout, settings, cluster, record, client: None, rng, commits: 0, latencies: Vec::new() }
     }
 
     /// Acts like a database: it writes random pages and the next page of a circular log, flushes, and reads a page.
@@ -143,11 +157,11 @@ impl<'a> Guest<'a> {
         self.layout.regions().into_iter().try_for_each(|span| self.read(span))
     }
 
-    pub fn detach(&mut self) -> Result<()> {
+    pub fn detach(&mut self, cluster: &Cluster) -> Result<()> {
         if let Some(client) = self.client.take() {
             client.disconnect();
         }
-        self.cluster.wait(&self.layout.disk.name, "detached")
+        cluster.wait(&self.layout.disk.name, "detached")
     }
 
     fn random_page(&mut self) -> Span {
@@ -176,7 +190,7 @@ impl<'a> Guest<'a> {
         let result = match self.client.as_mut().map(&send) {
             None | Some(Err(Error::Io(_) | Error::Closed | Error::Request(nbd::Errno::Shutdown))) => {
                 self.client = None;
-                send(self.client.insert(connect(&self.cluster.uri(node, name))?))
+                send(self.client.insert(connect(&self.cluster.uri(node, name), self.settings)?))
             }
             Some(result) => result,
         };
@@ -185,8 +199,8 @@ impl<'a> Guest<'a> {
     }
 }
 
-fn connect(uri: &str) -> Result<Client> {
-    eventually(RECONNECT_SECS, || Ok(Client::connect(&uri.parse()?, Settings::default())?))
+fn connect(uri: &str, settings: Settings) -> Result<Client> {
+    eventually(RECONNECT_SECS, || Ok(Client::connect(&uri.parse()?, settings)?))
         .with_context(|| format!("cannot open {uri}"))
 }
 

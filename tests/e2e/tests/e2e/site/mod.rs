@@ -5,7 +5,7 @@
 //! depend on the machine's speed.
 
 mod ageing;
-mod guest;
+pub mod guest;
 mod observer;
 mod operations;
 

@@ -120,7 +120,7 @@ pub fn crash_leader(site: &mut Site) -> Result<()> {
 pub fn rebuild(site: &mut Site, node: &str) -> Result<()> {
     let cluster = site.cluster;
     for guest in site.guests.iter_mut().filter(|guest| guest.layout.disk.node == node) {
-        guest.detach()?;
+        guest.detach(site.cluster)?;
         guest.layout.disk.node = "n4".into();
         guest.read_page()?;
     }
@@ -156,7 +156,7 @@ pub fn compare(site: &mut Site) -> Result<()> {
 pub fn rewind(site: &mut Site, calendar: &Calendar) -> Result<()> {
     let is_member = |guest: &mut Guest| [DATABASE, SYSTEM_DISK].contains(&guest.layout.disk.name.as_str());
     let mut members = Vec::from_iter(site.guests.extract_if(.., is_member));
-    members.iter_mut().try_for_each(Guest::detach)?;
+    members.iter_mut().try_for_each(|guest| guest.detach(site.cluster))?;
     let (minute_ms, capture) = calendar.old_minute()?;
     site.cluster.ctl(&format!("volume rewind {DATABASE} --group --to {} --yes", format_minute(minute_ms)))?;
     for Guest { layout, .. } in &members {
