@@ -2,7 +2,7 @@
 //!
 //! Tests include this file with `#[path]`, so that they do not have to link the FUSE library.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -64,22 +64,34 @@ impl Disk {
         self.request("hold").map(drop)
     }
 
+    /// Starts a fault such as `write,flush hang`. `main.rs` lists the operations and effects.
+    pub fn inject(&mut self, fault: &str) -> Result<()> {
+        ensure!(self.request(fault)? == "injected", "forgetful has refused the fault {fault:?}");
+        Ok(())
+    }
+
+    /// Ends all injected faults.
+    #[allow(dead_code, reason = "not every test that includes this file repairs its drive")]
+    pub fn repair(&mut self) -> Result<()> {
+        self.request("repair").map(drop)
+    }
+
     /// Makes every further write take 100 ms.
     #[allow(dead_code, reason = "not every test that includes this file needs a slow drive")]
     pub fn slow_down(&mut self) -> Result<()> {
-        self.request("slow").map(drop)
+        self.inject("write 100ms")
     }
 
     /// Makes every further read take 100 ms.
     #[allow(dead_code, reason = "not every test that includes this file needs a slow drive")]
     pub fn slow_down_reads(&mut self) -> Result<()> {
-        self.request("slow-reads").map(drop)
+        self.inject("read 100ms")
     }
 
-    /// Makes every further flush take 15 ms.
+    /// Makes every further flush take 15 ms, as on a poor consumer SSD.
     #[allow(dead_code, reason = "not every test that includes this file needs a slow drive")]
     pub fn slow_down_flushes(&mut self) -> Result<()> {
-        self.request("slow-flushes").map(drop)
+        self.inject("flush 15ms")
     }
 
     /// Cuts the power. Returns the number of unflushed pages, and how many of them were lost and torn.

@@ -7,16 +7,19 @@
 //! | command | effect | response |
 //! | --- | --- | --- |
 //! | `hold` | flushes block until the power cut | `held` |
-//! | `slow` | every further write takes 100 ms | `slow` |
-//! | `slow-reads` | every further read takes 100 ms | `slow` |
-//! | `slow-flushes` | every further flush takes 15 ms | `slow` |
+//! | `OPERATIONS EFFECT` | starts a fault, such as `write,flush 100ms` | `injected` |
+//! | `repair` | ends all such faults | `repaired` |
 //! | `off` | cuts the power | the numbers of unflushed, lost and torn pages |
 //! | `on` | restores the power | `on` |
+//!
+//! The operations are `read`, `write` and `flush`. The effect is a delay, `hang`, `fail`, `fail-once` or, for reads,
+//! `corrupt`.
 
 mod drive;
+mod faults;
 mod mount;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Parser;
 use std::io::BufRead;
 use std::path::PathBuf;
@@ -26,7 +29,8 @@ const CANNOT_MOUNT: i32 = 3;
 
 /// Mount a file system that loses unflushed writes on a simulated power cut
 ///
-/// Reads the commands hold, slow, slow-reads, slow-flushes, off and on from standard input, and unmounts when the input ends.
+/// Reads the commands hold, off, on and repair, and faults such as "write 100ms", from standard input.
+/// Unmounts when the input ends.
 #[derive(Parser)]
 struct Args {
     /// Directory that stores the files
@@ -53,17 +57,9 @@ fn main() -> Result<()> {
                 disk.hold();
                 println!("held");
             }
-            "slow" => {
-                disk.slow_down();
-                println!("slow");
-            }
-            "slow-reads" => {
-                disk.slow_down_reads();
-                println!("slow");
-            }
-            "slow-flushes" => {
-                disk.slow_down_flushes();
-                println!("slow");
+            "repair" => {
+                disk.faults().repair();
+                println!("repaired");
             }
             "off" => {
                 let cut = disk.drive().power_off()?;
@@ -74,10 +70,12 @@ fn main() -> Result<()> {
                 disk.drive().power_on();
                 println!("on");
             }
-            other => {
-                bail!("unknown command {other:?}; expected hold, slow, slow-reads, slow-flushes, off or on")
+            fault => {
+                disk.faults().add(fault).with_context(|| format!("invalid command {fault:?}"))?;
+                println!("injected");
             }
         }
     }
+    disk.faults().repair();
     session.umount_and_join().context("unmounting")
 }

@@ -1,6 +1,7 @@
 //! The FUSE interface to `Drive`. Requests are handled one at a time.
 
 use crate::drive::{Drive, read};
+use crate::faults::{Faults, Operation};
 use anyhow::{Context, Result};
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
@@ -14,7 +15,6 @@ use std::fs::{OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -23,31 +23,18 @@ const TTL: Duration = Duration::ZERO;
 /// Bypasses the page cache, which would keep serving data that a power cut has lost.
 const UNCACHED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
-/// The latency of a write after `Disk::slow_down`, and of a read after `Disk::slow_down_reads`.
-const SLOW_LATENCY: Duration = Duration::from_millis(100);
-/// The latency of a flush after `Disk::slow_down_flushes`, as on a poor consumer SSD.
-const SLOW_FLUSH_LATENCY: Duration = Duration::from_millis(15);
-
 #[derive(Clone)]
 pub struct Disk {
     drive: Arc<Mutex<Drive>>,
     /// The flushes that are blocked until the power cut, or `None` if flushes complete normally.
     held: Arc<Mutex<Option<Vec<ReplyEmpty>>>>,
-    slow: Arc<AtomicBool>,
-    slow_reads: Arc<AtomicBool>,
-    slow_flushes: Arc<AtomicBool>,
+    faults: Arc<Mutex<Faults>>,
 }
 
 pub fn mount(backing_dir: &Path, at: &Path, seed: u64) -> Result<(Disk, BackgroundSession)> {
     let backing_dir = backing_dir.canonicalize().with_context(|| backing_dir.display().to_string())?;
     let drive = Drive::new(INodeNo::ROOT.0, backing_dir, seed);
-    let disk = Disk {
-        drive: Arc::new(Mutex::new(drive)),
-        held: Arc::default(),
-        slow: Arc::default(),
-        slow_reads: Arc::default(),
-        slow_flushes: Arc::default(),
-    };
+    let disk = Disk { drive: Arc::new(Mutex::new(drive)), held: Arc::default(), faults: Arc::default() };
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("forgetful".into()), MountOption::DefaultPermissions];
     let session = fuser::spawn_mount(disk.clone(), at, &config)
@@ -62,17 +49,8 @@ impl Disk {
     fn held(&self) -> MutexGuard<'_, Option<Vec<ReplyEmpty>>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    /// Delays the response to all further writes.
-    pub fn slow_down(&self) {
-        self.slow.store(true, Ordering::Relaxed);
-    }
-    /// Delays the response to all further reads.
-    pub fn slow_down_reads(&self) {
-        self.slow_reads.store(true, Ordering::Relaxed);
-    }
-    /// Delays the response to all further flushes.
-    pub fn slow_down_flushes(&self) {
-        self.slow_flushes.store(true, Ordering::Relaxed);
+    pub fn faults(&self) -> MutexGuard<'_, Faults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
     /// Blocks all further flushes.
     pub fn hold(&self) {
@@ -86,6 +64,11 @@ impl Disk {
     }
     fn with<T>(&self, f: impl FnOnce(&mut Drive) -> io::Result<T>) -> io::Result<T> {
         f(self.drive().powered()?)
+    }
+    /// Like `with`, for the requests that a fault can make fail.
+    fn attempt<T>(&self, operation: Operation, f: impl FnOnce(&mut Drive) -> io::Result<T>) -> io::Result<T> {
+        self.faults().admit(operation)?;
+        self.with(f)
     }
 }
 
@@ -264,14 +247,11 @@ impl Filesystem for Disk {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        match self.with(|d| read(d.file(handle.0)?, offset, size as usize)) {
-            Ok(bytes) if self.slow_reads.load(Ordering::Relaxed) => {
-                std::thread::spawn(move || {
-                    std::thread::sleep(SLOW_LATENCY);
-                    reply.data(&bytes);
-                });
+        match self.attempt(Operation::Read, |d| read(d.file(handle.0)?, offset, size as usize)) {
+            Ok(bytes) => {
+                let bytes = self.faults().distort(bytes);
+                self.faults().complete(Operation::Read, move || reply.data(&bytes));
             }
-            Ok(bytes) => reply.data(&bytes),
             Err(e) => reply.error(Errno::from(e)),
         }
     }
@@ -292,15 +272,8 @@ impl Filesystem for Disk {
             if flags(open_flags.0).contains(OFlags::DSYNC) { d.flush(handle.0) } else { Ok(()) }
         };
         let len = u32::try_from(data.len()).unwrap_or(0);
-        match self.with(write) {
-            // Sleeping here would also delay all other requests.
-            Ok(()) if self.slow.load(Ordering::Relaxed) => {
-                std::thread::spawn(move || {
-                    std::thread::sleep(SLOW_LATENCY);
-                    reply.written(len);
-                });
-            }
-            Ok(()) => reply.written(len),
+        match self.attempt(Operation::Write, write) {
+            Ok(()) => self.faults().complete(Operation::Write, move || reply.written(len)),
             Err(e) => reply.error(Errno::from(e)),
         }
     }
@@ -324,14 +297,10 @@ impl Filesystem for Disk {
     fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         match self.held().as_mut() {
             Some(held) => held.push(reply),
-            None if self.slow_flushes.load(Ordering::Relaxed) => {
-                let result = self.with(|d| d.flush(handle.0));
-                std::thread::spawn(move || {
-                    std::thread::sleep(SLOW_FLUSH_LATENCY);
-                    reply_empty(reply, result);
-                });
+            None => {
+                let result = self.attempt(Operation::Flush, |d| d.flush(handle.0));
+                self.faults().complete(Operation::Flush, move || reply_empty(reply, result));
             }
-            None => reply_empty(reply, self.with(|d| d.flush(handle.0))),
         }
     }
     fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
