@@ -12,7 +12,7 @@ permissions:
 jobs:
   all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 360
     # The suites need root on Debian 12, with io_uring, FUSE, loop devices and network namespaces. Booted hosts
     # need a cgroup hierarchy that they may write to, and overlay mounts need a file system that is not one itself.
     container:

@@ -259,6 +259,15 @@ pub const SUITES: &[Suite] = &[
         work: Work::Tests(&["guests::adoption::"]),
     },
     Suite {
+        name: "partial",
+        description: "Drives, system disks, links and clocks that are half broken, and overloaded hosts",
+        needs_root: true,
+        needs: &[Need::Programs],
+        // The diagnosis blames no hardware on a host that is short of CPU time.
+        queue: Queue::Exclusive,
+        work: Work::Tests(&["e2e::partial::"]),
+    },
+    Suite {
         name: "site",
         description: "Seven drives of 1.9 TiB and 48 disks, aged by a month, through every operation and failure",
         needs_root: false,

@@ -20,6 +20,7 @@ mod encryption;
 mod faults;
 mod monitoring;
 mod operations;
+mod partial;
 mod proxmox;
 mod safety;
 mod site;

@@ -69,10 +69,17 @@ impl Drop for Background {
 
 /// Starts an HTTP server. Returns its origin, and the messages that are posted to [`SECRET_PATH`].
 pub fn listen() -> Result<(String, Receiver<Value>)> {
-    let listener = TcpListener::bind("127.0.0.1:0")?;
+    listen_on("127.0.0.1")
+}
+
+/// Like [`listen`], on another IP address.
+pub fn listen_on(ip: &str) -> Result<(String, Receiver<Value>)> {
+    let listener = TcpListener::bind((ip, 0))?;
     let (sender, messages) = mpsc::channel();
     let origin = format!("http://{}", listener.local_addr()?);
     let serve = move |stream: TcpStream| -> Result<()> {
+        // A sender with a broken link must not hold up the others.
+        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
         let mut reader = BufReader::new(&stream);
         let head: Vec<String> =
             (&mut reader).lines().map_while(Result::ok).take_while(|l| !l.is_empty()).collect();
