@@ -39,9 +39,9 @@ matrix! {
     drive_flushes_slowly: Standby, Drive, Io("flush 300ms"), "DRIVE_SLOW";
     drive_hangs: Leader, Drive, Io("read,write,flush hang"), "DRIVE_TEST_FAILED DRIVE_DOWN";
     drive_completes_no_flush: Follower, Drive, Io("flush hang"), "DRIVE_DOWN";
-    drive_fails_one_write: Follower, Drive, Io("write fail-once"), "DRIVE_RETRIED";
+    drive_fails_one_write: Follower, Drive, Io("write fail-once"), "DRIVE_ERRORS";
     drive_fails_reads: Follower, Drive, Io("read fail"), "DRIVE_ERRORS DRIVE_TEST_FAILED DRIVE_DOWN";
-    drive_flaps: Standby, Drive, Flapping(&Io("write,flush fail")), "DRIVE_DOWN DRIVE_RETRIED";
+    drive_flaps: Standby, Drive, Flapping(&Io("write,flush fail")), "DRIVE_DOWN DRIVE_ERRORS";
     drive_corrupts_reads: Leader, Drive, Io("read corrupt"), "DRIVE_ERRORS DRIVE_DOWN";
 
     system_disk_of_the_leader_hangs: Leader, SystemDisk, Io("write,flush hang"), "METAD_DISK_SLOW";

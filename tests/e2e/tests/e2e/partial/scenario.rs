@@ -154,7 +154,7 @@ fn acknowledge_drive(hosts: &Hosts, host: u32) -> Result<()> {
     let status = hosts.json(host, "status")?;
     for problem in status.list("problems")? {
         match problem.string("code")? {
-            "DRIVE_DOWN" | "DRIVE_RETRIED" => hosts.add_drive(host, "--no-format")?,
+            "DRIVE_DOWN" => hosts.add_drive(host, "--no-format")?,
             "DRIVE_ERRORS" => {
                 _ = hosts.command(host, "drive clear").arg(problem.string("repair/drive")?).run()?
             }
