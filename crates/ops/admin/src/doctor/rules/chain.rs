@@ -39,7 +39,9 @@ pub fn arrange(evidence: &Evidence, findings: &mut [Finding]) {
     for finding in findings.iter_mut() {
         let root = std::iter::successors(cause_of(finding), |cause| cause_of(cause)).last();
         finding.message.caused_by = root.map(|root| root.key.clone());
-        if root.is_some() && finding.code == health_codes::METAD_DOWN {
+        if root.is_some_and(|root| root.code != health_codes::STATE_DIR_FULL)
+            && finding.code == health_codes::METAD_DOWN
+        {
             // The usual advice includes removing the metad, which is wrong for a host that is merely off.
             finding.message.remedy = "it returns with its host".into();
             if let Some(check) = &mut finding.check {
@@ -106,10 +108,26 @@ fn cuts_off_metad(evidence: &Evidence, cause: &Finding, id: u64) -> bool {
     }
 }
 
+/// Returns whether `cause` is about the node on a metad's host.
+fn is_beside(evidence: &Evidence, cause: &Finding, metad: u64) -> bool {
+    evidence.node_beside(metad).is_some_and(|node| cause.scope == Scope::Node(node.id))
+}
+
 /// Returns whether `cause` leads directly to `effect`. The relation must have no cycle.
 fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
     let is_outage = is_outage(cause);
     match (effect.code.as_str(), &effect.scope) {
+        // Both daemons of a host report the space on its system disk.
+        (health_codes::STATE_DIR_FULL | health_codes::STATE_DIR_NEARLY_FULL, Scope::Metad(id)) => {
+            cause.code == effect.code && is_beside(evidence, cause, *id)
+        }
+        (health_codes::METAD_DOWN, Scope::Metad(id)) if cause.code == health_codes::STATE_DIR_FULL => {
+            cause.scope == effect.scope || is_beside(evidence, cause, *id)
+        }
+        // A link that passes only some messages can pass the node's examination.
+        (health_codes::METAD_NOT_REPLICATING, Scope::Metad(id)) if cause.rank == Rank::Node => {
+            is_outage && is_beside(evidence, cause, *id)
+        }
         (
             health_codes::METAD_DOWN | health_codes::METAD_BEHIND | health_codes::METAD_NOT_REPLICATING,
             Scope::Metad(id),

@@ -680,6 +680,8 @@ fn the_signs_of_one_fault_have_one_root() {
         [drive("DRIVE_DOWN"), drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED")],
         [drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED"), node("VOLUME_DEGRADED")],
         [metad("METAD_DISK_SLOW"), metad("METAD_BEHIND"), node("NODE_FLAPPING")],
+        [node("STATE_DIR_FULL"), metad("STATE_DIR_FULL"), metad("METAD_DOWN")],
+        [node("NODE_FLAPPING"), metad("METAD_NOT_REPLICATING"), node("VOLUME_DEGRADED")],
         [node("NODE_DOWN"), node("AWAITING_ABSENT_HOST"), node("VOLUME_DEGRADED")],
     ] {
         let mut evidence = healthy();
