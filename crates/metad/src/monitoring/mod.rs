@@ -43,7 +43,7 @@ pub struct Observer {
 impl Observer {
     /// Stores a node's report.
     pub fn record(&self, node: NodeId, report: NodeReport) -> ReportResponse {
-        locked(&self.telemetry).record(node.0, report, Instant::now(), platform::wall_ms())
+        locked(&self.telemetry).record(node.0, report, Instant::now())
     }
 
     /// Returns the nodes' current reports about the space in use.

@@ -54,7 +54,7 @@ impl Observer {
             .map(|tests| (tests.if_current(&nodes), tests.earlier.clone()))
             .unwrap_or_default();
         let metads = status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect();
-        let measured = locked(&self.telemetry).sample(nodes, drives, Instant::now());
+        let measured = locked(&self.telemetry).sample(nodes, drives, Instant::now(), wall_ms());
         let roster = members.driver.roster();
         let evidence = Evidence {
             sample: ClusterSample { time_ms: wall_ms(), status: Some(status), capacity, metads, ..measured },
@@ -176,7 +176,7 @@ impl Observer {
             last_event,
             snapshot_failed_ms,
             backups: Some(backups),
-            ..locked(&self.telemetry).sample(nodes, drives, Instant::now())
+            ..locked(&self.telemetry).sample(nodes, drives, Instant::now(), wall_ms())
         };
         Ok((sample, platform::process::cpu_time().saturating_sub(cpu_before)))
     }

@@ -25,8 +25,8 @@ const CERTIFICATE_WARNING_MIN: Duration = Duration::from_secs(60);
 
 struct Received {
     at: Instant,
-    /// The clock offsets that the latest reports suggest, newest first.
-    clock_offsets_ms: [i64; 3],
+    /// When the latest reports arrived, and their dates, newest first. Offsets would be outdated by a step of this clock.
+    dates: [(Instant, u64); 3],
     /// Its `space` is moved to the next field.
     report: NodeReport,
     space: Option<Arc<SpaceReport>>,
@@ -45,22 +45,16 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Stores a report that has arrived from `node` at `now`, when the leader's clock read `wall_ms`.
-    pub fn record(
-        &mut self,
-        node: u32,
-        mut report: NodeReport,
-        now: Instant,
-        wall_ms: u64,
-    ) -> ReportResponse {
-        let offset_ms = report.wall_ms.wrapping_sub(wall_ms).cast_signed();
-        let earlier = self.nodes.get(&node).map_or([offset_ms; 3], |previous| previous.clock_offsets_ms);
-        let clock_offsets_ms = [offset_ms, earlier[0], earlier[1]];
+    /// Stores a report that has arrived from `node` at `now`.
+    pub fn record(&mut self, node: u32, mut report: NodeReport, now: Instant) -> ReportResponse {
+        let date = (now, report.wall_ms);
+        let earlier = self.nodes.get(&node).map_or([date; 3], |previous| previous.dates);
+        let dates = [date, earlier[0], earlier[1]];
         // After a gap, another leader may have received a change.
         let previous = self.nodes.remove(&node).filter(|previous| previous.is_current(now));
         let space = report.space.take().map(Arc::new).or_else(|| previous?.space);
         let response = ReportResponse { needs_space: space.is_none(), ..ReportResponse::default() };
-        self.nodes.insert(node, Received { at: now, clock_offsets_ms, report, space });
+        self.nodes.insert(node, Received { at: now, dates, report, space });
         response
     }
 
@@ -82,9 +76,9 @@ impl Telemetry {
         self.current(node, now)?.report.drives.iter().find(|activity| activity.drive == drive)
     }
 
-    /// Returns a sample in which only `io`, `nodes`, `drives` and `volumes` are set.
+    /// Returns a sample in which only `io`, `nodes`, `drives` and `volumes` are set. `wall_ms` is the date at `now`.
     #[must_use]
-    pub fn sample(&self, nodes: Vec<Node>, drives: Vec<Drive>, now: Instant) -> ClusterSample {
+    pub fn sample(&self, nodes: Vec<Node>, drives: Vec<Drive>, now: Instant, wall_ms: u64) -> ClusterSample {
         let mut total = RateSum::default();
         let mut volumes: BTreeMap<&str, (VolumeSample, RateSum)> = BTreeMap::new();
         for node in nodes.iter().filter(|node| node.up) {
@@ -120,25 +114,28 @@ impl Telemetry {
             io: Some(total.rates()),
             volumes: volumes.into_iter().map(volume).collect(),
             drives: drives.into_iter().map(drive).collect(),
-            nodes: nodes.into_iter().map(|node| self.node_sample(node, now)).collect(),
+            nodes: nodes.into_iter().map(|node| self.node_sample(node, now, wall_ms)).collect(),
             ..ClusterSample::default()
         }
     }
 
-    fn node_sample(&self, node: Node, now: Instant) -> NodeSample {
+    fn node_sample(&self, node: Node, now: Instant, wall_ms: u64) -> NodeSample {
         // Prometheus must keep a node that is down among its targets.
         let metrics_address =
             self.nodes.get(&node.id).map(|last| last.report.metrics_address.clone()).unwrap_or_default();
         // An overload may be the reason why the node counts as down.
         let cpu_wait_seconds = self.current(node.id, now).map_or(0.0, |last| last.report.cpu_wait_seconds);
-        let Some(Received { report, clock_offsets_ms, .. }) = self.current(node.id, now).filter(|_| node.up)
-        else {
+        let Some(Received { report, dates, .. }) = self.current(node.id, now).filter(|_| node.up) else {
             return NodeSample {
                 node: Some(node),
                 metrics_address,
                 cpu_wait_seconds,
                 ..NodeSample::default()
             };
+        };
+        let offset_ms = |&(at, date_ms): &(Instant, u64)| {
+            let age_ms = u64::try_from(now.duration_since(at).as_millis()).unwrap_or(u64::MAX);
+            date_ms.wrapping_add(age_ms).wrapping_sub(wall_ms).cast_signed()
         };
         NodeSample {
             node: Some(node),
@@ -148,7 +145,7 @@ impl Telemetry {
             ),
             links: report.links.clone(),
             // A report that was delayed looks like one from a clock that is behind.
-            clock_offset_ms: clock_offsets_ms.iter().copied().max().unwrap_or(0),
+            clock_offset_ms: dates.iter().map(offset_ms).max().unwrap_or(0),
             certificate_expires_ms: report.certificate_expires_ms,
             metrics_address,
             cpu_cores: report.cpu_cores,
@@ -265,10 +262,16 @@ mod tests {
     fn a_volume_is_summed_over_the_nodes_that_still_report() {
         let mut telemetry = Telemetry::default();
         let start = Instant::now();
-        telemetry.record(1, reading(200), start, 1000);
-        telemetry.record(2, reading(20), start + Duration::from_secs(5), 1000);
-        let at =
-            |secs| telemetry.sample(vec![node(1), node(2)], Vec::new(), start + Duration::from_secs(secs));
+        telemetry.record(1, reading(200), start);
+        telemetry.record(2, reading(20), start + Duration::from_secs(5));
+        let at = |secs| {
+            telemetry.sample(
+                vec![node(1), node(2)],
+                Vec::new(),
+                start + Duration::from_secs(secs),
+                1000 + secs * 1000,
+            )
+        };
 
         let sample = at(6);
         assert_eq!(
@@ -286,10 +289,22 @@ mod tests {
         let mut telemetry = Telemetry::default();
         let now = Instant::now();
         let offsets = [400, 9400, 9400, 9400].map(|wall_ms| {
-            telemetry.record(1, reading(0), now, wall_ms);
-            telemetry.sample(vec![node(1)], Vec::new(), now).nodes[0].clock_offset_ms
+            let now = now + Duration::from_millis(wall_ms);
+            telemetry.record(1, reading(0), now);
+            telemetry.sample(vec![node(1)], Vec::new(), now, wall_ms).nodes[0].clock_offset_ms
         });
         assert_eq!(offsets, [0, 0, 0, -9000]);
+    }
+
+    #[test]
+    fn a_step_of_the_leaders_clock_changes_all_offsets_at_once() {
+        let mut telemetry = Telemetry::default();
+        let now = Instant::now();
+        for id in [1, 2] {
+            telemetry.record(id, reading(0), now);
+        }
+        let sample = telemetry.sample(vec![node(1), node(2)], Vec::new(), now, 600_400);
+        assert!(sample.nodes.iter().all(|node| node.clock_offset_ms == -600_000));
     }
 
     #[test]
@@ -298,7 +313,7 @@ mod tests {
         let start = Instant::now();
         let mut needs_space = |secs, space| {
             let report = NodeReport { space, ..NodeReport::default() };
-            telemetry.record(1, report, start + Duration::from_secs(secs), 0).needs_space
+            telemetry.record(1, report, start + Duration::from_secs(secs)).needs_space
         };
         assert!(needs_space(0, None));
         assert!(!needs_space(2, Some(SpaceReport::default())) && !needs_space(4, None));
@@ -317,7 +332,6 @@ mod tests {
                 1,
                 NodeReport { wall_ms, drives, certificate_expires_ms, ..Default::default() },
                 now,
-                0,
             );
             let checks = telemetry.checks([(1, "n1")].into_iter(), YEAR, now, wall_ms);
             checks.into_iter().map(|check| check.code).collect::<Vec<_>>().join(" ")
