@@ -22,6 +22,10 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     check_tokens(evidence, report);
     check_metadata_key(evidence, report);
     check_https(evidence, report);
+    if evidence.is_status && is_leader_far_ahead(evidence) {
+        // These were judged by a wrong date, which `CLOCK_SKEW` reports.
+        report.findings.retain(|finding| finding.code != health_codes::CERTIFICATE_EXPIRING);
+    }
 
     let users = evidence.users.iter().map(|user| user.expires_ms).filter(|expires_ms| *expires_ms != 0);
     let tokens = evidence.tokens.iter().filter_map(|token| token.expires_ms);
@@ -34,6 +38,12 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             .areas
             .insert(Area::Certificates, format!("{}; the first {}", list(&kinds), when(evidence, first)));
     }
+}
+
+/// Returns whether the leader's clock is more than a day ahead of most nodes' clocks.
+fn is_leader_far_ahead(evidence: &Evidence) -> bool {
+    let reporting = || evidence.sample.nodes.iter().filter(|node| node.reporting);
+    2 * reporting().filter(|node| node.clock_offset_ms < -86_400_000).count() > reporting().count()
 }
 
 /// Describes an expiry as `expires in 3d 2h` or `expired 5m ago`.

@@ -692,3 +692,13 @@ fn the_signs_of_one_fault_have_one_root() {
         assert_eq!(Vec::from_iter(roots.map(|problem| problem.code)), [checks[0].0]);
     }
 }
+
+#[test]
+fn no_certificate_is_blamed_for_the_date_of_the_leader() {
+    let mut evidence = healthy();
+    evidence.add_about(Health::Warn, "CERTIFICATE_EXPIRING", ProblemSubject::of_node(NodeId(2)));
+    for node in &mut evidence.sample.nodes[1..] {
+        node.clock_offset_ms = -(700 * DAY_MS).cast_signed();
+    }
+    assert_eq!(evidence.chain(), ["CLOCK_SKEW/h1"]);
+}
