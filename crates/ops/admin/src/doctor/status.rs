@@ -111,6 +111,8 @@ fn keep_confirmed(evidence: &Evidence, latest: &mut NodeExamination, earlier: &[
         if !is_confirmed {
             probe.small_error.clear();
         }
+        // A link that fails in the middle of one test also passes the small packets and loses the large ones.
+        probe.large_packets_lost &= before.is_some_and(|one| one.large_packets_lost);
         probe.round_trip_seconds =
             lower(probe.round_trip_seconds, before.and_then(|one| one.round_trip_seconds));
     }

@@ -702,3 +702,12 @@ fn no_certificate_is_blamed_for_the_date_of_the_leader() {
     }
     assert_eq!(evidence.chain(), ["CLOCK_SKEW/h1"]);
 }
+
+#[test]
+fn the_status_names_lost_large_packets_only_after_two_tests() {
+    let mut evidence = healthy();
+    evidence.link(3, 2).large_packets_lost = true;
+    assert!(evidence.chain().is_empty());
+    let status = evidence.status_after(evidence.examinations.as_ref().unwrap());
+    assert_eq!(status.problems[0].code, "LINK_MTU_MISMATCH");
+}
