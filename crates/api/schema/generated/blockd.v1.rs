@@ -656,6 +656,8 @@ pub enum NodeProblemKind {
     NoMetad = 4,
     /// metad refuses the node's requests.
     Refused = 5,
+    /// A write to the state directory does not complete.
+    StateDir = 6,
 }
 impl NodeProblemKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -670,6 +672,7 @@ impl NodeProblemKind {
             Self::Volume => "NODE_PROBLEM_KIND_VOLUME",
             Self::NoMetad => "NODE_PROBLEM_KIND_NO_METAD",
             Self::Refused => "NODE_PROBLEM_KIND_REFUSED",
+            Self::StateDir => "NODE_PROBLEM_KIND_STATE_DIR",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -681,6 +684,7 @@ impl NodeProblemKind {
             "NODE_PROBLEM_KIND_VOLUME" => Some(Self::Volume),
             "NODE_PROBLEM_KIND_NO_METAD" => Some(Self::NoMetad),
             "NODE_PROBLEM_KIND_REFUSED" => Some(Self::Refused),
+            "NODE_PROBLEM_KIND_STATE_DIR" => Some(Self::StateDir),
             _ => None,
         }
     }

@@ -251,7 +251,15 @@ pub fn problems(member: &Member, status: &Status) -> Vec<NodeProblem> {
         }
         Some(_) => None,
     };
+    let system_disk = member.state_dir_delay().filter(|delay| delay.as_secs() >= 10).map(|delay| {
+        let text = format!(
+            "a write to its system disk has hung for {}, so new clients must wait",
+            format_age(delay)
+        );
+        NodeProblem::new(NodeProblemKind::StateDir, text)
+    });
     drives
+        .chain(system_disk)
         .chain(stalled)
         .chain(blocked)
         .chain(attaching)

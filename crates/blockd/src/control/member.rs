@@ -28,8 +28,8 @@ use shard::to_control::{Reply, ToControl};
 use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
 /// How long a lookup for an NBD client waits for metad to have a leader, and the interval between its tries.
@@ -108,6 +108,8 @@ pub struct Member {
     pub state: Arc<StateDir>,
     /// The latest measurement of its file system. Heartbeats must not wait for that disk.
     pub(super) state_dir_space: Mutex<Option<FileSystemSpace>>,
+    /// The starts of the updates of the state directory, oldest first. Each update owns its entry until it ends.
+    state_dir_updates: Mutex<Vec<Weak<Instant>>>,
     /// The nodes of the cluster and the ids of their keys. It is empty until metad has sent them.
     pub(super) members: watch::Sender<BTreeMap<NodeId, u128>>,
     shards: Group,
@@ -151,6 +153,7 @@ impl Member {
             mounts: Mounts::default(),
             state,
             state_dir_space: Mutex::default(),
+            state_dir_updates: Mutex::default(),
             placement: Mutex::default(),
             combiner: Mutex::new(Combiner::new(shards.count())),
             shards,
@@ -505,9 +508,18 @@ impl Member {
         change: impl FnOnce(&StateDir) -> Result<(), StateError> + Send + 'static,
     ) -> Result<(), StateError> {
         let state = self.state.clone();
+        let started = Arc::new(Instant::now());
+        locked(&self.state_dir_updates).push(Arc::downgrade(&started));
         tokio::task::spawn_blocking(move || change(&state))
             .await
             .expect("state directory updates do not panic")
+    }
+
+    /// Returns the age of the oldest update of the state directory that has not ended.
+    pub(super) fn state_dir_delay(&self) -> Option<Duration> {
+        let mut updates = locked(&self.state_dir_updates);
+        updates.retain(|started| started.strong_count() > 0);
+        Some(updates.first()?.upgrade()?.elapsed())
     }
 
     /// Requests a status snapshot of all shards. Returns `None` unless all respond within two seconds.
