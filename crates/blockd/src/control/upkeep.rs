@@ -4,21 +4,29 @@
 use super::member::Member;
 use crate::shard_count::Policy;
 use platform::locked;
+use platform::state_dir::StateError;
 use proto::DriveId;
 use proto::control::health::FileSystemSpace;
 use shard::to_control::ToControl;
 use shard::to_shard::ToShard;
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);
+/// A voter writes to its system disk as often.
+const WRITE_TEST_INTERVAL: Duration = Duration::from_secs(60);
+const WRITE_TEST_FILE: &str = "write-test";
 
 /// Starts the tasks. They are separate because each can wait for a long time.
 pub fn spawn(member: &Arc<Member>, shard_policy: Policy) {
     tokio::spawn(feed_watchdog(member.clone()));
     tokio::spawn(measure_drives(member.clone()));
     tokio::spawn(measure_state_dir(member.clone()));
+    tokio::spawn(test_state_dir(member.clone()));
     tokio::spawn(forget_removed_drives(member.clone()));
     tokio::spawn(store_metad_addresses(member.clone()));
     tokio::spawn(store_members(member.clone()));
@@ -54,6 +62,26 @@ async fn measure_state_dir(member: Arc<Member>) {
         *locked(&member.state_dir_space) = space;
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
     }
+}
+
+/// Writes to the system disk, so that the node reports a hang before a new client has to wait for it.
+async fn test_state_dir(member: Arc<Member>) {
+    loop {
+        tokio::time::sleep(platform::until_tick(WRITE_TEST_INTERVAL)).await;
+        if let Err(error) = member.update_state_dir(|state| write_test(state.dir.path())).await {
+            tracing::warn!(%error, "cannot write to state_dir");
+        }
+    }
+}
+
+/// Unlike other updates, this never uses up the space that is reserved for a full disk.
+fn write_test(dir: &Path) -> Result<(), StateError> {
+    let path = dir.join(WRITE_TEST_FILE);
+    let write = |mut file: File| -> io::Result<()> {
+        file.write_all(b"blockd rewrites this file to test the disk.\n")?;
+        file.sync_all()
+    };
+    File::create(&path).and_then(write).map_err(|source| StateError::Io { path, source })
 }
 
 /// Ends the search for missing and failed drives that were removed from the cluster. Heartbeats cover only the

@@ -39,6 +39,7 @@ pub fn blamed_parts(line: &str) -> &'static [Part] {
         // Each start of a blockd shows this until it has mounted its drive.
         "DRIVE_NOT_SERVING" => &[],
         "METAD_DISK_SLOW" | "STATE_DIR_FULL" | "STATE_DIR_NEARLY_FULL" => &[Part::SystemDisk],
+        "NODE_PROBLEM" if line.contains("system disk") => &[Part::SystemDisk],
         "METAD_NOT_REPLICATING" => &[Part::ControlPort, Part::OnlyPort],
         "CLOCK_SKEW" => &[Part::Clock],
         code if code.starts_with("DRIVE_") => &[Part::Drive],
@@ -59,7 +60,7 @@ pub fn is_wrong(line: &str, fault: Fault, metads: &Metads) -> bool {
         "VOLUME_UNAVAILABLE" | "VOLUME_DAMAGED" => true,
         "LINK_MTU_MISMATCH" if !matches!(fault.effect, Effect::LosesLargePackets) => true,
         // These name the host that suffers, and make no claim about the cause.
-        "VOLUME_STALLED" | "NODE_PROBLEM" | "NODE_UNREPORTED" => false,
+        "VOLUME_STALLED" | "NODE_PROBLEM" | "NODE_UNREPORTED" if parts.is_empty() => false,
         // Other programs on this machine can make it true.
         "HOST_OVERLOADED" => false,
         _ if parts.contains(&Part::OnlyPort) => {
@@ -83,6 +84,7 @@ fn blaming_a_sound_host_part_or_link_is_wrong() {
         ("NODE_DOWN/n3: Node n3 is down", true),
         ("METAD_DOWN/metad 8: metad 8 is not responding", false),
         ("METAD_DOWN/metad 7: metad 7 is not responding", true),
+        ("NODE_PROBLEM/n2: Node n2 reports: a write to its system disk has hung", true),
         ("VOLUME_DEGRADED: 2 volumes degraded", false),
     ] {
         assert_eq!(is_wrong(line, fault, &metads), expected, "{line}");

@@ -46,7 +46,7 @@ matrix! {
 
     system_disk_of_the_leader_hangs: Leader, SystemDisk, Io("write,flush hang"), "METAD_DISK_SLOW";
     system_disk_of_a_follower_hangs: Follower, SystemDisk, Io("write,flush hang"), "METAD_DISK_SLOW";
-    system_disk_of_a_standby_hangs: Standby, SystemDisk, Io("write,flush hang"), "";
+    system_disk_of_a_standby_hangs: Standby, SystemDisk, Io("write,flush hang"), "NODE_PROBLEM";
     system_disk_is_slow: Leader, SystemDisk, Io("flush 800ms"), "METAD_DISK_SLOW";
     system_disk_fails_writes: Leader, SystemDisk, Io("write,flush fail"), "METAD_DOWN";
     system_disk_is_full: Follower, SystemDisk, Full, "STATE_DIR_FULL";

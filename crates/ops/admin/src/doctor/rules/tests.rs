@@ -168,6 +168,12 @@ impl Evidence {
         status.problems.iter().map(mark).collect()
     }
 
+    /// Returns the keys of the status's root causes, after a second examination with the same results.
+    fn confirmed_roots(&self) -> Vec<String> {
+        let problems = self.status_after(self.examinations.as_ref().unwrap()).problems;
+        problems.into_iter().filter(|one| one.caused_by.is_none()).map(|one| one.key).collect()
+    }
+
     fn verdict(&self) -> Finding {
         diagnose(self).verdict.unwrap()
     }
@@ -710,4 +716,18 @@ fn the_status_names_lost_large_packets_only_after_two_tests() {
     assert!(evidence.chain().is_empty());
     let status = evidence.status_after(evidence.examinations.as_ref().unwrap());
     assert_eq!(status.problems[0].code, "LINK_MTU_MISMATCH");
+}
+
+#[test]
+fn a_hanging_system_disk_is_one_problem_with_or_without_a_voter() {
+    for (node, root) in [(4_u32, "NODE_PROBLEM/h4"), (2, "METAD_DISK_SLOW/metad 2")] {
+        let mut evidence = healthy();
+        evidence.sample.nodes[node as usize - 1].has_problems = true;
+        evidence.result_of(node).problems =
+            vec![NodeProblem::new(NodeProblemKind::StateDir, "a write hangs")];
+        if node == 2 {
+            evidence.add_about(Health::Warn, "METAD_DISK_SLOW", ProblemSubject::of_metad(2));
+        }
+        assert_eq!(evidence.confirmed_roots(), [root]);
+    }
 }
