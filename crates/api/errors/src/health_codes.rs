@@ -229,7 +229,8 @@ health_codes! {
     /// Even the shortest round trip between two nodes takes 10 ms, or 50 ms if they are in different zones, and five
     /// times as long as on the fastest other link. Check the route, the negotiated speed and other traffic on the path.
     /// If the nodes are far apart on purpose, put them into different zones.
-    LINK_SLOW "High latency between two nodes"
+    /// A link is also slow if it needs over a second for a test of 256 KiB, for example because of a rate limit.
+    LINK_SLOW "Slow network between two nodes"
 
     /// The backups of the metadata in a repository have their own key, which is lost with the metads. Run
     /// `blockctl key export --metadata FILE`, and keep the file outside the cluster.

@@ -12635,6 +12635,10 @@ pub struct LinkProbe {
     /// Whether TCP has retransmitted full-size packets in vain, although small ones pass.
     #[prost(bool, tag = "551")]
     pub large_packets_lost: bool,
+    /// The time for which the up to 256 KiB of the test with large packets waited for the network, in seconds. TCP measures
+    /// it, and leaves out the waits for either process.
+    #[prost(double, tag = "552")]
+    pub transfer_seconds: f64,
 }
 impl ::prost::Name for LinkProbe {
     const NAME: &'static str = "LinkProbe";

@@ -122,6 +122,8 @@ pub struct TcpInfo {
     pub round_trip: Option<Duration>,
     /// The smoothed round trip. It includes the up to 40 ms for which the peer delays its acknowledgements.
     pub smoothed_round_trip: Duration,
+    /// The total time with undelivered data, except while the peer had no room for more.
+    pub transfer_time: Duration,
     /// The number of packets that wait for an acknowledgement.
     pub unacknowledged: u32,
     /// The number of packets with data that were sent. This counter and the following ones wrap around.
@@ -141,13 +143,19 @@ pub fn tcp_info(socket: &impl AsFd) -> io::Result<TcpInfo> {
     const TOTAL_RETRANS: usize = 25;
     const MIN_RTT: usize = 37;
     const DATA_SEGS_OUT: usize = 39;
+    const BUSY_TIME: usize = 42;
+    const RWND_LIMITED: usize = 44;
     const DSACK_DUPS: usize = 54;
     // SAFETY: the value consists of integers.
     let info = unsafe { socket_option(socket, libc::IPPROTO_TCP, libc::TCP_INFO, [0_u32; DSACK_DUPS + 1]) }?;
+    let wide = |at: usize| {
+        u64::from_ne_bytes(std::array::from_fn(|byte| info[at + byte / 4].to_ne_bytes()[byte % 4]))
+    };
     Ok(TcpInfo {
         segment_size: info[SND_MSS],
         round_trip: (info[MIN_RTT] != u32::MAX).then(|| Duration::from_micros(info[MIN_RTT].into())),
         smoothed_round_trip: Duration::from_micros(info[RTT].into()),
+        transfer_time: Duration::from_micros(wide(BUSY_TIME).saturating_sub(wide(RWND_LIMITED))),
         unacknowledged: info[UNACKED],
         sent: info[DATA_SEGS_OUT],
         retransmitted: info[TOTAL_RETRANS],

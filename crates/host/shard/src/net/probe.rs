@@ -76,8 +76,18 @@ async fn receive(session: &mut Session, socket: &mut impl Transport) -> io::Resu
 /// Tests the path to `node` with small and with large packets, until `deadline`. If only the large ones fail, it
 /// takes up to 1.5 s more to find out why. The result lacks `peer`, `address` and `received_datagrams`.
 pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Instant) -> LinkProbe {
-    let attempt = |segment| Attempt { tls, node, address, segment, stage: "connecting", accepted: false };
+    let attempt = |segment| Attempt {
+        tls,
+        node,
+        address,
+        segment,
+        stage: "connecting",
+        socket: None,
+        accepted: false,
+        transfer_time: Duration::ZERO,
+    };
     let mut with_small_packets = attempt(Some(SMALL_SEGMENT));
+    let mut with_large_packets = attempt(None);
     let (small_done, head_start) = oneshot::channel::<()>();
     let (small, large) = tokio::join!(
         async {
@@ -86,7 +96,7 @@ pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Insta
         },
         async {
             let _ = timeout(HEAD_START, head_start).await;
-            attempt(None).run(deadline).await
+            with_large_packets.run(deadline).await
         },
     );
     let large_packets_lost =
@@ -94,6 +104,12 @@ pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Insta
     LinkProbe {
         accepted: with_small_packets.accepted,
         large_packets_lost,
+        // Packets that never arrive say nothing about the link's speed.
+        transfer_seconds: if large_packets_lost {
+            0.0
+        } else {
+            with_large_packets.transfer_time.as_secs_f64()
+        },
         mtu: route_mtu(address).unwrap_or(0),
         round_trip_seconds: small.as_ref().ok().map(Duration::as_secs_f64),
         small_error: small.err().unwrap_or_default(),
@@ -138,12 +154,20 @@ struct Attempt<'a> {
     stage: &'static str,
     /// Whether the peer's host has accepted the connection.
     accepted: bool,
+    /// The connection. It outlives an exchange that times out, so that its statistics can still be read.
+    socket: Option<TcpStream>,
+    /// See [`sys::TcpInfo::transfer_time`].
+    transfer_time: Duration,
 }
 
 impl Attempt<'_> {
     /// Returns the shortest round trip.
     async fn run(&mut self, deadline: Instant) -> Result<Duration, String> {
-        let cause = match timeout_at(deadline, self.exchange()).await {
+        let outcome = timeout_at(deadline, self.exchange()).await;
+        if let Some(socket) = self.socket.take() {
+            self.transfer_time = sys::tcp_info(&socket).unwrap_or_default().transfer_time;
+        }
+        let cause = match outcome {
             Ok(Ok(round_trip)) => return Ok(round_trip),
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 "the peer closed the connection".into()
@@ -165,10 +189,11 @@ impl Attempt<'_> {
     }
 
     async fn exchange(&mut self) -> io::Result<Duration> {
-        let mut socket = self.connect().await?;
+        let socket = self.connect().await?;
+        let socket = self.socket.insert(socket);
         self.accepted = true;
         self.stage = "negotiating TLS";
-        let (mut session, certificate) = Session::connect(self.tls, &mut socket, Some(PROTOCOL)).await?;
+        let (mut session, certificate) = Session::connect(self.tls, socket, Some(PROTOCOL)).await?;
         let cluster = self.tls.credential().identity().cluster;
         if certificate.identity() != Some(&Identity { cluster, subject: Subject::Node(self.node) }) {
             return Err(io::Error::other("the peer presented the certificate of another host"));
@@ -183,19 +208,19 @@ impl Attempt<'_> {
             // A single full packet comes first. Bridges and virtual devices do not apply their MTU to the batches of
             // packets in which the kernel sends more data.
             None => {
-                let full = sys::tcp_info(&socket)?.segment_size.saturating_sub(MESSAGE_OVERHEAD);
+                let full = sys::tcp_info(&*socket)?.segment_size.saturating_sub(MESSAGE_OVERHEAD);
                 vec![full.min(MESSAGE_MAX), MESSAGE_MAX]
             }
         };
         let first = Instant::now();
         for size in sizes {
-            send(&mut session, &mut socket, &vec![0; size as usize]).await?;
-            receive(&mut session, &mut socket).await?;
+            send(&mut session, socket, &vec![0; size as usize]).await?;
+            receive(&mut session, socket).await?;
             if self.segment.is_some() && first.elapsed() >= PINGING_TIME {
                 break;
             }
         }
         // The kernel's measurement includes the TCP handshake, for which neither process needs a CPU.
-        Ok(sys::tcp_info(&socket)?.round_trip.unwrap_or_default())
+        Ok(sys::tcp_info(&*socket)?.round_trip.unwrap_or_default())
     }
 }

@@ -113,6 +113,7 @@ fn keep_confirmed(evidence: &Evidence, latest: &mut NodeExamination, earlier: &[
         }
         // A link that fails in the middle of one test also passes the small packets and loses the large ones.
         probe.large_packets_lost &= before.is_some_and(|one| one.large_packets_lost);
+        probe.transfer_seconds = probe.transfer_seconds.min(before.map_or(0.0, |one| one.transfer_seconds));
         probe.round_trip_seconds =
             lower(probe.round_trip_seconds, before.and_then(|one| one.round_trip_seconds));
     }

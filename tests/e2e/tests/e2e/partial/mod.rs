@@ -53,7 +53,7 @@ matrix! {
 
     storage_port_loses_packets: Standby, StoragePort, Loss(5), "LINK_LOSSY";
     storage_port_is_congested: Follower, StoragePort, Congested, "LINK_SLOW";
-    storage_port_is_throttled: Follower, StoragePort, Throttled, "";
+    storage_port_is_throttled: Follower, StoragePort, Throttled, "LINK_SLOW";
     storage_port_receives_nothing: Leader, StoragePort, ReceivesNothing, "LINK_ONE_WAY";
     storage_port_sends_nothing: Follower, StoragePort, SendsNothing, "LINK_ONE_WAY";
     storage_port_loses_large_packets: Follower, StoragePort, LosesLargePackets, "LINK_MTU_MISMATCH";

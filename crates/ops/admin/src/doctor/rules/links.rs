@@ -18,6 +18,9 @@ const LOSSY_REPORTS: u32 = 4;
 pub const SLOW_LINK_SECONDS: f64 = 0.010;
 const SLOW_SECONDS_BETWEEN_ZONES: f64 = 0.050;
 const SLOW_FACTOR: f64 = 5.0;
+/// A link is also slow if its test's data needs this long, and more round trips than TCP's slow start explains.
+const SLOW_TRANSFER_SECONDS: f64 = 1.0;
+const TRANSFER_ROUND_TRIPS: f64 = 20.0;
 /// With this much traffic, a node may fill the queues of a sound gigabit port by itself.
 const BUSY_BYTES_PER_SECOND: f64 = 50e6;
 /// The largest IP packet in bytes. The loopback interface has a larger MTU.
@@ -155,7 +158,7 @@ fn judge(evidence: &Evidence, a: u32, b: u32) -> Option<Fault> {
         }
         ([probe], [_]) => fault(Kind::OneWayConnections, probe.peer),
         ([probe, ..], _) => fault(Kind::Down, probe.peer),
-        _ if is_slow(evidence, a, b) => fault(Kind::Slow, b),
+        _ if is_slow(evidence, a, b) || (has_cpu && is_throttled(evidence, a, b)) => fault(Kind::Slow, b),
         _ if has_cpu && is_disconnected && error_between(evidence, a, b).is_some() => fault(Kind::Unknown, b),
         (_, [x, y]) if y.mtu != 0 && x.mtu != y.mtu => fault(Kind::MtuDiffers, x.peer),
         _ => None,
@@ -168,19 +171,28 @@ fn round_trip(evidence: &Evidence, a: u32, b: u32) -> Option<f64> {
     probes.into_iter().filter_map(|probe| probe?.round_trip_seconds).min_by(f64::total_cmp)
 }
 
+fn is_busy(evidence: &Evidence, node: u32) -> bool {
+    let links = evidence.measured(node).into_iter().flat_map(|sample| &sample.links);
+    links.map(|link| link.sent_bytes_per_second + link.received_bytes_per_second).sum::<f64>()
+        >= BUSY_BYTES_PER_SECOND
+}
+
+fn is_throttled(evidence: &Evidence, a: u32, b: u32) -> bool {
+    let limit = SLOW_TRANSFER_SECONDS.max(round_trip(evidence, a, b).unwrap_or(0.0) * TRANSFER_ROUND_TRIPS);
+    let mut probes = [evidence.probe(a, b), evidence.probe(b, a)].into_iter().flatten();
+    probes.any(|probe| probe.transfer_seconds >= limit) && !is_busy(evidence, a) && !is_busy(evidence, b)
+}
+
 fn is_slow(evidence: &Evidence, a: u32, b: u32) -> bool {
     let zone = |id: u32| evidence.node(id).map(|node| &node.zone);
     let floor = if zone(a) == zone(b) { SLOW_LINK_SECONDS } else { SLOW_SECONDS_BETWEEN_ZONES };
     let Some(seconds) = round_trip(evidence, a, b).filter(|seconds| *seconds >= floor) else { return false };
-    let is_busy = |id: u32| {
-        let links = evidence.measured(id).into_iter().flat_map(|sample| &sample.links);
-        links.map(|link| link.sent_bytes_per_second + link.received_bytes_per_second).sum::<f64>()
-            >= BUSY_BYTES_PER_SECOND
-    };
     let others = evidence.examinations.iter().flatten().filter(|one| one.node != a && one.node != b);
     let fastest =
         others.flat_map(|one| &one.links).filter_map(|probe| probe.round_trip_seconds).min_by(f64::total_cmp);
-    !is_busy(a) && !is_busy(b) && fastest.is_none_or(|fastest| seconds >= fastest * SLOW_FACTOR)
+    !is_busy(evidence, a)
+        && !is_busy(evidence, b)
+        && fastest.is_none_or(|fastest| seconds >= fastest * SLOW_FACTOR)
 }
 
 /// Returns the share of the packets between two nodes that is lost in the worse direction.
@@ -256,6 +268,11 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
             impairment(health_codes::LINK_LOSSY, "Packet loss")
                 .cause(format!("TCP retransmits {percent:.0}% of the packets between {from} and {to}"))
                 .remedy(format!("check the cable, optic and switch port of {ports} for errors or congestion"))
+        }
+        Kind::Slow if is_throttled(evidence, example.from, example.to) => {
+            impairment(health_codes::LINK_SLOW, "Low network throughput")
+                .cause(format!("TCP needs over a second for 256 KiB between {from} and {to}"))
+                .remedy(format!("check the port speed, rate limits and other traffic of {ports}"))
         }
         Kind::Slow => {
             let time = milliseconds(round_trip(evidence, example.from, example.to).unwrap_or_default());

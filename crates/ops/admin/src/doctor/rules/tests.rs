@@ -731,3 +731,16 @@ fn a_hanging_system_disk_is_one_problem_with_or_without_a_voter() {
         assert_eq!(evidence.confirmed_roots(), [root]);
     }
 }
+
+#[test]
+fn a_throttled_port_is_named_after_two_tests_unless_its_own_traffic_fills_it() {
+    let mut evidence = healthy();
+    (1..=3).for_each(|peer| evidence.link(4, peer).transfer_seconds = 2.5);
+    assert_eq!(evidence.verdict().summary, "Low network throughput between h4 and h1, h2, h3");
+    assert!(evidence.chain().is_empty());
+    assert_eq!(evidence.confirmed_roots(), ["LINK_SLOW/h4"]);
+
+    evidence.sample.nodes[3].links =
+        vec![LinkActivity { peer: 1, connected: true, sent_bytes_per_second: 1e8, ..Default::default() }];
+    assert!(evidence.codes().is_empty());
+}
