@@ -208,6 +208,11 @@ health_codes! {
     /// an export or a backup of the metadata, their data is lost.
     KEY_MISSING "An encrypted volume lacks its key"
 
+    /// Messages between two nodes arrive damaged although they pass TCP's checksum. blockd rejects them and connects
+    /// again, so guests wait but get no wrong data. If several links are affected, the message begins with the node that
+    /// they share. Check its network card, the card's offloads, its memory and its switch port.
+    LINK_CORRUPTING "Packets between two nodes are corrupted"
+
     /// Two running nodes cannot connect to each other's data port. Check the cables, switches, routes and
     /// firewalls between them.
     LINK_DOWN "Network between two nodes is partitioned"

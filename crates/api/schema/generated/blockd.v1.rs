@@ -12409,6 +12409,9 @@ pub struct LinkActivity {
     /// TCP's smoothed round trip in seconds, or 0 without a connection. It includes the delays of a busy peer.
     #[prost(double, tag = "552")]
     pub smoothed_round_trip_seconds: f64,
+    /// The messages from the peer that have arrived corrupted in the last two minutes. Each has ended its connection.
+    #[prost(uint64, tag = "553")]
+    pub corrupt_messages: u64,
 }
 impl ::prost::Name for LinkActivity {
     const NAME: &'static str = "LinkActivity";

@@ -19,6 +19,8 @@ const WAITS_PER_OPERATION: f64 = 10.0;
 /// The loss of a link is measured over this many packets, unless they take more than [`LOSS_REPORTS_MAX`] reports.
 const LOSS_PACKETS: u64 = 600;
 const LOSS_REPORTS_MAX: usize = 30;
+/// A corrupt message counts for this many reports.
+const CORRUPTION_REPORTS: usize = 60;
 
 /// The latest measurements of one duration, in seconds.
 #[derive(Default)]
@@ -51,11 +53,17 @@ struct Losses {
     counted: PeerTraffic,
     /// The sent and the lost packets of each report, newest first.
     reports: VecDeque<(u64, u64)>,
+    /// The corrupt messages from the peer in each report, newest first.
+    corrupt: VecDeque<u64>,
 }
 
 impl Losses {
     fn advance(&mut self, traffic: PeerTraffic, link: &mut LinkActivity) {
         let before = std::mem::replace(&mut self.counted, traffic);
+        self.corrupt.push_front(traffic.corrupt.saturating_sub(before.corrupt));
+        self.corrupt.truncate(CORRUPTION_REPORTS);
+        link.corrupt_messages = self.corrupt.iter().sum();
+
         let packets = traffic.packets.saturating_sub(before.packets);
         let retransmitted = traffic.retransmitted.saturating_sub(before.retransmitted);
         // TCP also retransmits if a busy peer acknowledges late.
@@ -179,5 +187,15 @@ mod tests {
         assert_eq!(run(true, 10, 0), (0.05, 5));
         assert_eq!(run(true, 0, 0), (0.0, 0));
         assert_eq!(run(false, 200, 0), (0.0, 0));
+    }
+
+    #[test]
+    fn corruption_counts_for_a_while_even_without_a_connection() {
+        let mut losses = Losses::default();
+        let mut link = LinkActivity::default();
+        for report in 0..=CORRUPTION_REPORTS {
+            losses.advance(PeerTraffic { corrupt: 3, ..PeerTraffic::default() }, &mut link);
+            assert_eq!(link.corrupt_messages, if report < CORRUPTION_REPORTS { 3 } else { 0 });
+        }
     }
 }

@@ -601,7 +601,10 @@ impl<C: StateMachine> Shard<C> {
                     self.stopped = true;
                     self.stop_deadline = self.stop_deadline.map(|t| t.min(now + FINAL_REPLY_TIMEOUT));
                 }
-                Effect::Notice(notice) => crate::notice::log(&notice),
+                Effect::Notice(notice) => {
+                    self.links.on_notice(&notice);
+                    crate::notice::log(&notice);
+                }
             }
         }
     }

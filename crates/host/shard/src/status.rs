@@ -216,6 +216,8 @@ pub struct PeerTraffic {
     pub retransmitted: u64,
     /// Retransmissions that were unnecessary, because the packet had arrived.
     pub duplicates: u64,
+    /// Received TLS records and frames that were corrupt although they had passed TCP's checksum.
+    pub corrupt: u64,
 }
 
 impl PeerTraffic {
@@ -229,6 +231,7 @@ impl PeerTraffic {
         self.packets += other.packets;
         self.retransmitted += other.retransmitted;
         self.duplicates += other.duplicates;
+        self.corrupt += other.corrupt;
     }
 }
 

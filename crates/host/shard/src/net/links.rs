@@ -13,8 +13,10 @@ use crate::ring::tag::Tag;
 use crate::ring::{Errno, Outgoing, Ring};
 use crate::status::PeerTraffic;
 use crate::sys;
+use node::event::Notice;
 use node::{Event, LinkId};
 use proto::access::AccessList;
+use proto::frame::FrameError;
 use proto::{Map, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use tokio::task::AbortHandle;
@@ -152,14 +154,30 @@ impl Links {
         deliver: impl FnOnce(&[u8]),
     ) -> std::io::Result<bool> {
         let Some(entry) = self.links.get_mut(&link) else { return Ok(false) };
-        let taken = entry.stream.read(|bytes| {
+        let result = entry.stream.read(|bytes| {
             deliver(bytes);
             bytes.len()
-        })?;
+        });
+        if result.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::InvalidData) {
+            entry.traffic.corrupt += 1;
+        }
+        let taken = result?;
         if taken == 0 {
             entry.stream.receive(ring, Tag::Link(link, SocketOp::Receive));
         }
         Ok(taken > 0)
+    }
+
+    /// Counts a corrupt frame. On a link without encryption, only the state machine can find one.
+    pub fn on_notice(&mut self, notice: &Notice) {
+        if let Notice::BadFrame { node: Some(peer), error } = notice
+            && matches!(
+                error,
+                FrameError::HeaderChecksum | FrameError::BodyChecksum | FrameError::PayloadChecksum
+            )
+        {
+            self.closed.entry(*peer).or_default().corrupt += 1;
+        }
     }
 
     /// Queues bytes for the next flush. Closes the link if too much is unsent.

@@ -59,6 +59,7 @@ pub fn is_wrong(line: &str, fault: Fault, metads: &Metads) -> bool {
         // Two copies are always sound, and the advice for these problems can lose data.
         "VOLUME_UNAVAILABLE" | "VOLUME_DAMAGED" => true,
         "LINK_MTU_MISMATCH" if !matches!(fault.effect, Effect::LosesLargePackets) => true,
+        "LINK_CORRUPTING" if !matches!(fault.effect, Effect::CorruptsPackets) => true,
         // These name the host that suffers, and make no claim about the cause.
         "VOLUME_STALLED" | "NODE_PROBLEM" | "NODE_UNREPORTED" if parts.is_empty() => false,
         // Other programs on this machine can make it true.

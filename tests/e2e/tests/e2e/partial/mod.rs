@@ -59,7 +59,7 @@ matrix! {
     storage_port_loses_large_packets: Follower, StoragePort, LosesLargePackets, "LINK_MTU_MISMATCH";
     storage_port_misses_one_host: Follower, StoragePort, CutFromLeader, "LINK_DOWN";
     storage_port_flaps: Follower, StoragePort, Flapping(&Loss(100)), "LINK_DOWN LINK_LOSSY NODE_FLAPPING";
-    storage_port_corrupts_packets: Leader, StoragePort, CorruptsPackets, "";
+    storage_port_corrupts_packets: Leader, StoragePort, CorruptsPackets, "LINK_CORRUPTING";
 
     control_port_loses_packets: Leader, ControlPort, Loss(5), "";
     control_port_receives_nothing: Leader, ControlPort, ReceivesNothing, "NODE_DOWN METAD_DOWN";

@@ -163,7 +163,8 @@ impl Records {
     /// Decrypts one whole record in place, and returns the position of its application data, which may be empty.
     ///
     /// # Errors
-    /// Fails if the record is not authentic or not allowed, or with `UnexpectedEof` if the peer has ended the session.
+    /// Fails with `InvalidData` if the record is not authentic or not allowed, or with `UnexpectedEof` if the peer has
+    /// ended the session.
     pub fn open(&mut self, record: &mut [u8]) -> io::Result<Range<usize>> {
         if self.ended.is_some() {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -227,7 +228,10 @@ impl Records {
 
     fn reject(&mut self, alert: AlertDescription) -> io::Error {
         self.ended = Some(alert);
-        io::Error::other(format!("the peer has sent an invalid TLS record: {alert:?}"))
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("the peer has sent an invalid TLS record: {alert:?}"),
+        )
     }
 }
 

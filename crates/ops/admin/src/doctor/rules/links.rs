@@ -14,6 +14,8 @@ use std::collections::BTreeSet;
 /// A link is lossy from this share of retransmissions on, if they are spread over more reports than one outage spans.
 const LOSS_RATIO: f64 = 0.01;
 const LOSSY_REPORTS: u32 = 4;
+/// The number of recent corrupt messages from which a link is faulty.
+const CORRUPT_MESSAGES: u64 = 2;
 /// A link is slow from this round trip on, if the fastest other link is faster by [`SLOW_FACTOR`].
 pub const SLOW_LINK_SECONDS: f64 = 0.010;
 const SLOW_SECONDS_BETWEEN_ZONES: f64 = 0.050;
@@ -37,6 +39,7 @@ enum Kind {
     /// `from` cannot connect to `to`, but `to` can connect to `from`.
     OneWayConnections,
     LargePacketsLost,
+    Corrupting,
     Lossy,
     Slow,
     /// The nodes have no connection, although their hosts accept one.
@@ -82,8 +85,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     }
     let mut pairs = tested.clone();
     for sample in &evidence.sample.nodes {
-        let lossy = sample.links.iter().filter(|link| is_lossy(link));
-        pairs.extend(lossy.filter_map(|link| pair(sample.node.as_ref()?.id, link.peer)));
+        let suspect = sample.links.iter().filter(|link| is_lossy(link) || link.corrupt_messages > 0);
+        pairs.extend(suspect.filter_map(|link| pair(sample.node.as_ref()?.id, link.peer)));
     }
 
     let mut faults = Vec::new();
@@ -138,6 +141,9 @@ fn judge(evidence: &Evidence, a: u32, b: u32) -> Option<Fault> {
     probes.sort_by_key(|probe| Reverse(probe.mtu));
     if let Some(probe) = probes.iter().find(|probe| probe.large_packets_lost) {
         return fault(Kind::LargePacketsLost, probe.peer);
+    }
+    if corruption(evidence, a, b) >= CORRUPT_MESSAGES {
+        return fault(Kind::Corrupting, b);
     }
     // Loss also makes some connections fail, so it is checked before them.
     let has_cpu = !evidence.is_overloaded(a) && !evidence.is_overloaded(b);
@@ -201,6 +207,12 @@ fn loss(evidence: &Evidence, a: u32, b: u32) -> f64 {
     both.into_iter().flatten().map(|link| link.loss_ratio).fold(0.0, f64::max)
 }
 
+/// Returns the number of recent corrupt messages between two nodes.
+fn corruption(evidence: &Evidence, a: u32, b: u32) -> u64 {
+    let both = [evidence.traffic(a, b), evidence.traffic(b, a)];
+    both.into_iter().flatten().map(|link| link.corrupt_messages).fold(0, u64::saturating_add)
+}
+
 /// Returns a fault, the end of it that most faults of its kind share, and whether that end is the source.
 fn most_common_end(evidence: &Evidence, faults: &[Fault]) -> Option<(Fault, u32, bool)> {
     let ends = faults.iter().flat_map(|fault| [(*fault, fault.from, true), (*fault, fault.to, false)]);
@@ -208,9 +220,14 @@ fn most_common_end(evidence: &Evidence, faults: &[Fault]) -> Option<(Fault, u32,
         let is_shared =
             |fault: &&Fault| fault.kind == one.kind && fault.other_end(*node, *as_source).is_some();
         let shared = faults.iter().filter(is_shared).count();
-        // The links of a bad port reach the threshold one by one. The loss on the others already points to that port.
-        if one.kind == Kind::Lossy && shared == 1 {
-            return (shared, evidence.nodes().filter(|peer| loss(evidence, *node, peer.id) > 0.0).count());
+        // The links of a bad port reach the threshold one by one. The signs on the others already point to that port.
+        if shared == 1 {
+            let shows_signs = |peer: u32| match one.kind {
+                Kind::Lossy => loss(evidence, *node, peer) > 0.0,
+                Kind::Corrupting => corruption(evidence, *node, peer) > 0,
+                _ => false,
+            };
+            return (shared, evidence.nodes().filter(|peer| shows_signs(peer.id)).count());
         }
         (shared, 0)
     })
@@ -263,6 +280,10 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
             .next_on(&from, ping_command(host, probe.mtu))
     };
     match example.kind {
+        Kind::Corrupting => impairment(health_codes::LINK_CORRUPTING, "Packets are corrupted")
+            .cause("unknown; the damage passes TCP's checksum, but blockd rejects the messages")
+            .remedy(format!("check the network card, offloads, memory and switch port of {ports}"))
+            .next_on(&hub, "ip -s link"),
         Kind::Lossy => {
             let percent = loss(evidence, example.from, example.to) * 100.0;
             impairment(health_codes::LINK_LOSSY, "Packet loss")

@@ -744,3 +744,19 @@ fn a_throttled_port_is_named_after_two_tests_unless_its_own_traffic_fills_it() {
         vec![LinkActivity { peer: 1, connected: true, sent_bytes_per_second: 1e8, ..Default::default() }];
     assert!(evidence.codes().is_empty());
 }
+
+#[test]
+fn repeated_corruption_names_the_common_host_from_the_start() {
+    let link = |peer, corrupt_messages| LinkActivity {
+        peer,
+        connected: true,
+        corrupt_messages,
+        ..Default::default()
+    };
+    let mut evidence = healthy();
+    evidence.sample.nodes[3].links = vec![link(1, 1), link(2, 1)];
+    assert!(evidence.chain().is_empty());
+    evidence.sample.nodes[0].links = vec![link(4, 1)];
+    evidence.add_check(Health::Warn, "VOLUME_DEGRADED", "1 volume degraded");
+    assert_eq!(evidence.chain(), ["LINK_CORRUPTING/h4", "+VOLUME_DEGRADED"]);
+}

@@ -28,7 +28,14 @@ const IMPACTS: &[(&[&str], &str)] = &[
     (&[codes::REPLICA_DIFFERS, codes::FIRE_DRILL_FAILED], "Guests may read wrong data"),
     (&[codes::METAD_NO_QUORUM, codes::KEYS_UNAVAILABLE], "Guests may be unable to start"),
     (
-        &[codes::DRIVE_SLOW, codes::VOLUME_SLOW, codes::LINK_LOSSY, codes::LINK_SLOW, codes::HOST_OVERLOADED],
+        &[
+            codes::DRIVE_SLOW,
+            codes::VOLUME_SLOW,
+            codes::LINK_CORRUPTING,
+            codes::LINK_LOSSY,
+            codes::LINK_SLOW,
+            codes::HOST_OVERLOADED,
+        ],
         "Guests may notice slow I/O",
     ),
     (&[codes::NODE_DOWN, codes::NODE_FLAPPING], "Only guests on a failed node are affected"),
