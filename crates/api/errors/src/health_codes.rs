@@ -220,6 +220,7 @@ health_codes! {
     /// TCP keeps retransmitting 1 % or more of the packets between two nodes, and guests wait for that. If several links
     /// are affected, the message begins with the node that they share. Check its cable, optic and switch port, and
     /// whether the port is congested. `ip -s link` shows the errors of a host's interfaces.
+    /// Loss on the metads' network, between a node and the leader, delays commands and failovers instead.
     LINK_LOSSY "Packet loss between two nodes"
 
     /// Small packets pass between two nodes but full-size ones are lost, or the nodes have different MTUs.

@@ -12174,6 +12174,9 @@ pub struct NodeReport {
     /// Whether an examination would list a problem that does not concern a drive.
     #[prost(bool, tag = "551")]
     pub has_problems: bool,
+    /// The connection to the metad leader, if it works. Only `connected`, `loss_ratio` and `lossy_reports` are set.
+    #[prost(message, optional, tag = "552")]
+    pub leader_link: ::core::option::Option<LinkActivity>,
 }
 impl ::prost::Name for NodeReport {
     const NAME: &'static str = "NodeReport";
@@ -13172,6 +13175,9 @@ pub struct NodeSample {
     /// As in `NodeReport`.
     #[prost(bool, tag = "551")]
     pub has_problems: bool,
+    /// As in `NodeReport`.
+    #[prost(message, optional, tag = "552")]
+    pub leader_link: ::core::option::Option<LinkActivity>,
 }
 impl ::prost::Name for NodeSample {
     const NAME: &'static str = "NodeSample";

@@ -4,7 +4,9 @@
 //! or three TLS records and packets, and each packet would wake the server.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
@@ -13,11 +15,13 @@ pub(crate) struct Coalescing<S> {
     stream: BufWriter<S>,
     /// Whether bytes were written since the last attempt to flush.
     has_new_bytes: bool,
+    /// A second descriptor of the socket, which must be closed together with the stream.
+    _observed: Option<Arc<OwnedFd>>,
 }
 
 impl<S: AsyncWrite> Coalescing<S> {
-    pub fn new(stream: S) -> Self {
-        Coalescing { stream: BufWriter::new(stream), has_new_bytes: false }
+    pub fn new(stream: S, observed: Option<Arc<OwnedFd>>) -> Self {
+        Coalescing { stream: BufWriter::new(stream), has_new_bytes: false, _observed: observed }
     }
 }
 
@@ -55,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_flush_yields_once_and_then_includes_later_writes() {
-        let mut stream = Coalescing::new(Vec::new());
+        let mut stream = Coalescing::new(Vec::new(), None);
         stream.write_all(b"headers ").await.unwrap();
         assert!(Pin::new(&mut stream).poll_flush(&mut Context::from_waker(Waker::noop())).is_pending());
         assert_eq!(stream.stream.get_ref(), b"");

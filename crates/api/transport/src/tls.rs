@@ -5,7 +5,8 @@ use crate::pki::rustls::ClientConfig;
 use crate::pki::{Fingerprint, Subject, Tls};
 use hyper_util::rt::TokioIo;
 use std::io;
-use std::sync::Arc;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
 use tokio::net::TcpStream;
@@ -44,6 +45,25 @@ impl Security {
     }
 }
 
+/// Gives access to the current socket of a channel, for TCP's statistics. It keeps no connection open.
+#[derive(Clone, Default)]
+pub struct SocketObserver(Arc<Mutex<Weak<OwnedFd>>>);
+
+impl SocketObserver {
+    /// Returns the socket, unless the channel has no connection.
+    #[must_use]
+    pub fn socket(&self) -> Option<Arc<OwnedFd>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).upgrade()
+    }
+
+    /// Observes `socket` until the result is dropped.
+    fn observe(&self, socket: &TcpStream) -> Option<Arc<OwnedFd>> {
+        let copy = Arc::new(socket.as_fd().try_clone_to_owned().ok()?);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&copy);
+        Some(copy)
+    }
+}
+
 /// Creates a channel to the metad at `address` (`host:port`) that connects on first use. A connection fails if
 /// it is idle for `keepalive`, and a ping then gets no response for as long.
 ///
@@ -54,6 +74,19 @@ pub fn channel(
     security: Security,
     keepalive: Duration,
 ) -> Result<Channel, tonic::transport::Error> {
+    observed_channel(address, security, keepalive, None)
+}
+
+/// Like [`channel`], and shows each of the channel's sockets to `observer`.
+///
+/// # Errors
+/// Fails if the address is malformed.
+pub fn observed_channel(
+    address: &str,
+    security: Security,
+    keepalive: Duration,
+    observer: Option<SocketObserver>,
+) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive)
@@ -62,7 +95,12 @@ pub fn channel(
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let address = address.clone();
         let security = security.clone();
-        async move { connect(&address, &security).await.map(Coalescing::new).map(TokioIo::new) }
+        let observer = observer.clone();
+        async move {
+            let stream = connect(&address, &security).await?;
+            let observed = observer.and_then(|observer| observer.observe(stream.get_ref().0));
+            Ok::<_, io::Error>(TokioIo::new(Coalescing::new(stream, observed)))
+        }
     })))
 }
 

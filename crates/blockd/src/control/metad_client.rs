@@ -6,7 +6,7 @@
 
 use api::error::root_cause;
 use api::pki::{Fingerprint, Tls};
-use api::tls::Security;
+use api::tls::{Security, SocketObserver};
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::node_service_client::NodeServiceClient;
 use api::v1::{self, RenewRequest, RenewResponse};
@@ -16,6 +16,7 @@ use api::v1::{
 use errors::ErrorCode;
 use platform::locked;
 use proto::control::{MetaRequest, MetaResponse};
+use shard::sys::{TcpInfo, tcp_info};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -44,7 +45,7 @@ struct Directory {
     members: Vec<String>,
     /// The addresses to try: the above, and those from the address file and from redirects.
     addresses: Vec<String>,
-    channels: HashMap<String, Channel>,
+    channels: HashMap<String, (Channel, SocketObserver)>,
     /// Index into `addresses` of the presumed leader.
     current: usize,
     /// Address and time of the latest successful response.
@@ -171,6 +172,14 @@ impl MetadClient {
         locked(&self.directory).last_success.as_ref().map(|(address, at)| (address.clone(), at.elapsed()))
     }
 
+    /// Returns the leader's address and the statistics of the connection to it, unless it has stopped responding.
+    #[must_use]
+    pub fn leader_connection(&self) -> Option<(String, TcpInfo)> {
+        let (address, _) = self.last_response().filter(|(_, ago)| *ago < MONITORING_TIMEOUT)?;
+        let socket = locked(&self.directory).channels.get(&address)?.1.socket()?;
+        Some((address, tcp_info(&socket).ok()?))
+    }
+
     /// Lists every address with its latest error, for log messages.
     #[must_use]
     pub fn describe_attempts(&self) -> String {
@@ -189,11 +198,13 @@ impl MetadClient {
         let mut directory = locked(&self.directory);
         let address = directory.addresses.get(directory.current)?.clone();
         if !directory.channels.contains_key(&address) {
+            let security = Security::AnyMetad(self.tls.clone());
+            let observer = SocketObserver::default();
             let channel =
-                api::tls::channel(&address, Security::AnyMetad(self.tls.clone()), KEEPALIVE).ok()?;
-            directory.channels.insert(address.clone(), channel);
+                api::tls::observed_channel(&address, security, KEEPALIVE, Some(observer.clone())).ok()?;
+            directory.channels.insert(address.clone(), (channel, observer));
         }
-        Some((address.clone(), directory.channels[&address].clone()))
+        Some((address.clone(), directory.channels[&address].0.clone()))
     }
 
     /// Moves on after a failure at `address`: to `leader` if a redirect named one, and otherwise to the next

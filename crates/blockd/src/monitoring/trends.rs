@@ -6,6 +6,7 @@
 use api::v1::{LastingLatencies, LinkActivity, NodeReport, OperationTotals};
 use proto::{NodeId, Span, Time};
 use shard::net::PeerTraffic;
+use shard::sys::TcpInfo;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The number of reports from which a trend follows.
@@ -96,9 +97,31 @@ pub struct Trends {
     /// The reads, writes and flushes of each drive.
     drives: BTreeMap<u64, [Trend; 3]>,
     links: BTreeMap<u32, Losses>,
+    /// The address of the metad leader, and the packets to it.
+    leader: Option<(String, Losses)>,
 }
 
 impl Trends {
+    /// Returns the loss on the way to the leader. Another leader or an outage starts the history over.
+    pub fn advance_leader_link(&mut self, connection: Option<(String, TcpInfo)>) -> Option<LinkActivity> {
+        let previous = self.leader.take();
+        let (address, info) = connection?;
+        let traffic = PeerTraffic {
+            packets: info.sent.into(),
+            retransmitted: info.retransmitted.into(),
+            duplicates: info.duplicates.into(),
+            ..PeerTraffic::default()
+        };
+        let mut losses = match previous {
+            Some((known, losses)) if known == address => losses,
+            _ => Losses { counted: traffic, ..Losses::default() },
+        };
+        let mut link = LinkActivity { connected: true, ..LinkActivity::default() };
+        losses.advance(traffic, &mut link);
+        self.leader = Some((address, losses));
+        Some(link)
+    }
+
     /// Adds the lasting values to a report. `cpu_wait` is the mean wait for a CPU since the previous one.
     pub fn advance(
         &mut self,
@@ -197,5 +220,18 @@ mod tests {
             losses.advance(PeerTraffic { corrupt: 3, ..PeerTraffic::default() }, &mut link);
             assert_eq!(link.corrupt_messages, if report < CORRUPTION_REPORTS { 3 } else { 0 });
         }
+    }
+
+    #[test]
+    fn loss_to_the_leader_is_forgotten_after_an_election_or_an_outage() {
+        let mut trends = Trends::default();
+        let mut info = TcpInfo::default();
+        let lossy_reports = [Some("a"), Some("a"), Some("b"), Some("b"), None, Some("b")].map(|leader| {
+            info.sent += 10;
+            info.retransmitted += 1;
+            let link = trends.advance_leader_link(leader.map(|address| (address.to_owned(), info)));
+            link.map(|link| link.lossy_reports)
+        });
+        assert_eq!(lossy_reports, [Some(0), Some(1), Some(0), Some(1), None, Some(0)]);
     }
 }

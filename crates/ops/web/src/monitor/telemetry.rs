@@ -155,6 +155,7 @@ impl Telemetry {
             shards_after_restart: report.shards_after_restart,
             cpu_wait_seconds,
             has_problems: report.has_problems,
+            leader_link: report.leader_link,
         }
     }
 

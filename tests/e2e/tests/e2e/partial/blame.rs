@@ -41,6 +41,7 @@ pub fn blamed_parts(line: &str) -> &'static [Part] {
         "METAD_DISK_SLOW" | "STATE_DIR_FULL" | "STATE_DIR_NEARLY_FULL" => &[Part::SystemDisk],
         "NODE_PROBLEM" if line.contains("system disk") => &[Part::SystemDisk],
         "METAD_NOT_REPLICATING" => &[Part::ControlPort, Part::OnlyPort],
+        "LINK_LOSSY" if line.contains("metads' network") => &[Part::ControlPort, Part::OnlyPort],
         "CLOCK_SKEW" => &[Part::Clock],
         code if code.starts_with("DRIVE_") => &[Part::Drive],
         code if code.starts_with("LINK_") => &[Part::StoragePort, Part::OnlyPort],

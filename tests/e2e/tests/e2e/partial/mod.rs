@@ -4,8 +4,6 @@
 //! - The first line of the status has one of the row's codes, and names the faulty host.
 //! - No status and no alert blames a sound host, part or link.
 //! - One incident opens, and closes after the repair.
-//!
-//! A row without codes is a fault that blockd cannot diagnose. It may therefore pass without an incident.
 
 mod blame;
 mod faults;
@@ -61,7 +59,7 @@ matrix! {
     storage_port_flaps: Follower, StoragePort, Flapping(&Loss(100)), "LINK_DOWN LINK_LOSSY NODE_FLAPPING";
     storage_port_corrupts_packets: Leader, StoragePort, CorruptsPackets, "LINK_CORRUPTING";
 
-    control_port_loses_packets: Leader, ControlPort, Loss(5), "";
+    control_port_loses_packets: Leader, ControlPort, Loss(5), "LINK_LOSSY";
     control_port_receives_nothing: Leader, ControlPort, ReceivesNothing, "NODE_DOWN METAD_DOWN";
     control_port_loses_large_packets: Leader, ControlPort, LosesLargePackets, "METAD_NOT_REPLICATING NODE_DOWN";
     control_port_misses_the_leader: Follower, ControlPort, CutFromLeader, "METAD_NOT_REPLICATING";

@@ -11,8 +11,6 @@ use std::time::{Duration, Instant};
 
 /// How long a fault stays after its incident has opened. A second problem would open another one within this time.
 const AFTER_INCIDENT: Duration = Duration::from_secs(20);
-/// How long a fault stays if the cluster need not notice it. This outlasts the daemons' watchdogs.
-const WITHOUT_INCIDENT: Duration = Duration::from_secs(45);
 
 /// The host that gets the fault, by the role of its metad.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,17 +53,12 @@ pub fn run(hosts: &'static Hosts, role: Role, part: Part, effect: Effect, codes:
     println!("The fault begins on n{}, while n{} leads", fault.host, fault.leader);
     let repair = fault.inject(hosts)?;
     println!("Result: commands work after {:.1?}", run_commands(hosts, &sound, "early")?);
-    if codes.is_empty() {
-        std::thread::sleep(WITHOUT_INCIDENT);
-        println!("Result: {}", administrator.told()?.first_line);
-    } else {
-        wait_for_diagnosis(&administrator, codes, fault, &metads)?;
-        wait_until("an incident", TIMEOUT_SECS, || Ok(!administrator.told()?.incidents.is_empty()))?;
-        std::thread::sleep(AFTER_INCIDENT);
-        println!("Result: {}", wait_for_diagnosis(&administrator, codes, fault, &metads)?);
-        let incidents = administrator.told()?.incidents.clone();
-        ensure!(!incidents.values().all(|state| is_closed(state)), "closed before the repair: {incidents:?}");
-    }
+    wait_for_diagnosis(&administrator, codes, fault, &metads)?;
+    wait_until("an incident", TIMEOUT_SECS, || Ok(!administrator.told()?.incidents.is_empty()))?;
+    std::thread::sleep(AFTER_INCIDENT);
+    println!("Result: {}", wait_for_diagnosis(&administrator, codes, fault, &metads)?);
+    let incidents = administrator.told()?.incidents.clone();
+    ensure!(!incidents.values().all(|state| is_closed(state)), "closed before the repair: {incidents:?}");
     println!("Result: later commands take {:.1?}", run_commands(hosts, &sound, "late")?);
     guests.iter().filter(|guest| sound.contains(&guest.host)).try_for_each(RunningGuest::wait_for_commits)?;
 

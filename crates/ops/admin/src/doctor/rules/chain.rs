@@ -2,7 +2,7 @@
 
 use super::repairs::repair;
 use crate::doctor::evidence::{Evidence, host_of};
-use crate::doctor::report::{Finding, Grade, Rank, Scope};
+use crate::doctor::report::{Area, Finding, Grade, Rank, Scope};
 use errors::health_codes;
 use proto::text::drive_id;
 use std::cmp::Reverse;
@@ -100,6 +100,8 @@ fn cuts_off_metad(evidence: &Evidence, cause: &Finding, id: u64) -> bool {
             // If the host's blockd still reaches the leader, its metad has a problem of its own.
             cause.code == health_codes::HOST_OVERLOADED || evidence.examination(node.id).is_none()
         }
+        // These links belong to the metads' own network.
+        Scope::Links(hub, _) if cause.area() == Area::Quorum => *hub == node.id,
         Scope::Links(hub, others) if *hub == node.id || *others == [node.id] => {
             let mut members = evidence.leader().into_iter().flat_map(|leader| &leader.members);
             members.any(|metad| metad.id == id && host_of(&metad.address) == host_of(&node.data_address))

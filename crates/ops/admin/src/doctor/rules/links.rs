@@ -3,6 +3,7 @@
 //! Only the kernel's observations count against a link: a connection that is not accepted, a retransmission, a round
 //! trip. An exchange can also time out because one of the processes is slow.
 
+use super::chain::key;
 use crate::doctor::evidence::{Evidence, host_of};
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope, milliseconds};
 use api::v1::{LinkActivity, LinkProbe};
@@ -121,6 +122,48 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         let others: Vec<u32> = faults.iter().filter_map(belongs).collect();
         faults.retain(|fault| belongs(fault).is_none());
         report.findings.push(describe(evidence, first, node, as_source, &others));
+    }
+}
+
+/// Reports loss between the nodes and the metad leader. That network may be separate from the one for data.
+pub fn check_leader_links(evidence: &Evidence, report: &mut Report) {
+    let Some(leader) = evidence.leader() else { return };
+    let beside = evidence.node_beside(leader.id).map(|node| node.id);
+    if beside.is_some_and(|node| evidence.is_overloaded(node)) {
+        return;
+    }
+    let links =
+        evidence.sample.nodes.iter().filter_map(|one| Some((one.node.as_ref()?.id, one.leader_link?)));
+    let links =
+        Vec::from_iter(links.filter(|(node, _)| Some(*node) != beside && !evidence.is_overloaded(*node)));
+    let lossy = Vec::from_iter(links.iter().filter(|(_, link)| is_lossy(link)).map(|(node, _)| *node));
+    let Some(&first) = lossy.first() else { return };
+
+    let mut add = |scope: Scope, hub: &str, rest: &str, ports: &str, sender: u32| {
+        let summary = format!("Packet loss on the metads' network between {hub} and {rest}");
+        let finding = Finding::new(Area::Quorum, health_codes::LINK_LOSSY, summary)
+            .about(Rank::Impairment, scope)
+            .cause("TCP keeps retransmitting packets to the metad leader")
+            .remedy(format!("check the cable, optic and switch port of {ports} for errors or congestion"))
+            .next_on(evidence.node_name(sender), format!("ping -c 100 -i 0.2 {}", host_of(&leader.address)));
+        // One port may carry both networks.
+        if report.findings.iter().all(|known| key(evidence, known) != key(evidence, &finding)) {
+            report.findings.push(finding);
+        }
+    };
+    let leader_name = evidence.metad_name(leader.id);
+    // The links of the leader's port reach the threshold one by one, so half of it counts here.
+    let affected = links.iter().filter(|(_, link)| link.lossy_reports >= LOSSY_REPORTS / 2).count();
+    if affected > 1 && affected * 2 > links.len() {
+        let rest = list(&Vec::from_iter(lossy.iter().map(|node| evidence.node_name(*node))));
+        let scope = beside.map_or(Scope::Metad(leader.id), |hub| Scope::Links(hub, lossy));
+        add(scope, &leader_name, &rest, &leader_name, first);
+    } else {
+        for node in lossy {
+            let name = evidence.node_name(node);
+            let ports = format!("{name} and {leader_name}");
+            add(Scope::Links(node, Vec::from_iter(beside)), &name, &leader_name, &ports, node);
+        }
     }
 }
 

@@ -43,6 +43,7 @@ pub(super) fn apply(evidence: &Evidence) -> Report {
         clocks::check,
         certificates::check,
         links::check,
+        links::check_leader_links,
         drives::check,
         health::inherit,
         overload::check,

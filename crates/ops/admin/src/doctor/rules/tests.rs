@@ -760,3 +760,22 @@ fn repeated_corruption_names_the_common_host_from_the_start() {
     evidence.add_check(Health::Warn, "VOLUME_DEGRADED", "1 volume degraded");
     assert_eq!(evidence.chain(), ["LINK_CORRUPTING/h4", "+VOLUME_DEGRADED"]);
 }
+
+#[test]
+fn loss_on_the_metads_network_names_the_leader_only_if_most_nodes_see_it() {
+    let with_loss = |reports: [u32; 4]| {
+        let mut evidence = healthy();
+        for (node, lossy_reports) in evidence.sample.nodes.iter_mut().zip(reports) {
+            node.leader_link = Some(LinkActivity { loss_ratio: 0.05, lossy_reports, ..Default::default() });
+        }
+        evidence
+    };
+    assert!(with_loss([0, 3, 3, 3]).chain().is_empty());
+    assert_eq!(with_loss([0, 5, 1, 0]).chain(), ["LINK_LOSSY/h2"]);
+    assert_eq!(with_loss([0, 5, 2, 0]).chain(), ["LINK_LOSSY/h1"]);
+
+    let mut evidence = with_loss([0, 5, 5, 5]);
+    assert_eq!(evidence.verdict().summary, "Packet loss on the metads' network between h1 and h2, h3, h4");
+    (2..=4).for_each(|node| evidence.lose_packets(node, 1, 0.05, 5));
+    assert_eq!(evidence.chain(), ["LINK_LOSSY/h1"], "one port carries both networks");
+}
