@@ -68,8 +68,8 @@ health_codes! {
     CLIENT_ADDRESSES_STALE "A client is about to lose the cluster"
 
     /// A host's clock differs from that of most nodes by more than five seconds. Correct it, for example with NTP.
-    /// If the leader's clock is off by more than a minute, policies neither create nor delete snapshots. Everything
-    /// else works normally.
+    /// If the leader's clock is off by more than a minute, policies neither create nor delete snapshots. A leader
+    /// that is more than an hour ahead gives way. A host whose date is past the end of the certificates cannot connect.
     CLOCK_SKEW "A host's clock is wrong"
 
     /// At the growth rate of the last two weeks, the cluster is full within 14 days. Add drives or free space.

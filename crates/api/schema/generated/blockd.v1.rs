@@ -13262,6 +13262,9 @@ pub struct MetadSample {
     /// When its certificate expires, in Unix milliseconds, or 0 if the leader has not learned it.
     #[prost(uint64, tag = "4")]
     pub certificate_expires_ms: u64,
+    /// How far a voter's clock is ahead of the leader's, in milliseconds. Set only if they differ by more than an hour.
+    #[prost(sint64, optional, tag = "5")]
+    pub clock_offset_ms: ::core::option::Option<i64>,
 }
 impl ::prost::Name for MetadSample {
     const NAME: &'static str = "MetadSample";
@@ -14785,6 +14788,9 @@ pub struct MetadCondition {
     /// The voters that have failed its latest check.
     #[prost(uint64, repeated, tag = "6")]
     pub missed: ::prost::alloc::vec::Vec<u64>,
+    /// Its wall clock, in Unix milliseconds.
+    #[prost(uint64, tag = "7")]
+    pub wall_ms: u64,
 }
 impl ::prost::Name for MetadCondition {
     const NAME: &'static str = "MetadCondition";

@@ -20,6 +20,8 @@ pub const SLOW_MS: u64 = 400;
 const HUNG_MS: u64 = 30_000;
 /// A disk is better than another only if it is this many times as fast.
 const FASTER: u64 = 4;
+/// Two dates agree if they differ by at most this. No delay of a message comes close to it.
+pub const DATE_TOLERANCE_MS: u64 = 3_600_000;
 
 /// The ticks between two checks of a sound peer.
 const LEADER_CHECK_TICKS: u64 = 2;
@@ -38,6 +40,8 @@ const COMMON_FAULT_TICKS: u32 = 60;
 /// This metad's state at one moment.
 pub struct Situation<'a> {
     pub now: Instant,
+    /// The date at `now`, in Unix milliseconds.
+    pub wall_ms: u64,
     /// The set of voters, or the old and the new set during a membership change.
     pub configs: &'a [BTreeSet<MetadId>],
     /// The term and the candidate of its vote. Votes are ordered like these pairs.
@@ -242,6 +246,25 @@ impl Fitness {
         (!others.is_empty()).then_some(Fault::Links(others))
     }
 
+    /// Returns how far a running voter's clock is ahead of this metad's, in milliseconds.
+    pub fn clock_offset_ms(&self, own: &Situation, id: MetadId) -> Option<i64> {
+        if id == self.me {
+            return Some(0);
+        }
+        let (at, peer) = self.conditions.get(&id)?;
+        let age_ms = u64::try_from(own.now.saturating_duration_since(*at).as_millis()).ok()?;
+        Some(peer.wall_ms.wrapping_add(age_ms).wrapping_sub(own.wall_ms).cast_signed())
+    }
+
+    /// Returns whether a voter's date is far ahead of a quorum's. It may take valid certificates for expired and refuse
+    /// all new connections, while its old ones still pass the checks.
+    pub fn is_ahead(&self, own: &Situation, id: MetadId) -> bool {
+        let Some(offset_ms) = self.clock_offset_ms(own, id) else { return false };
+        let limit_ms = offset_ms.saturating_sub_unsigned(DATE_TOLERANCE_MS);
+        let earlier = own.voters(|other| self.clock_offset_ms(own, other).is_some_and(|ms| ms < limit_ms));
+        !earlier.is_empty() && is_quorum(own.configs, &earlier)
+    }
+
     fn count_symptoms(&mut self, own: &Situation) {
         let running = own.voters(|id| id == self.me || self.conditions.contains_key(&id));
         let mut present = BTreeSet::new();
@@ -278,11 +301,13 @@ impl Fitness {
         let ours = own.voters(|id| !self.is_cut_from(id));
         let works =
             self.is_fresh(own.now, candidate) && is_fast(candidate) && is_quorum(own.configs, &theirs);
-        works && (!self.can_serve(own) || theirs.len() > ours.len())
+        works && !self.is_ahead(own, candidate) && (!self.can_serve(own) || theirs.len() > ours.len())
     }
 
     fn can_serve(&self, own: &Situation) -> bool {
-        !self.is_slow(own, self.me) && is_quorum(own.configs, &own.voters(|id| self.replicates_to(own, id)))
+        !self.is_slow(own, self.me)
+            && !self.is_ahead(own, self.me)
+            && is_quorum(own.configs, &own.voters(|id| self.replicates_to(own, id)))
     }
 
     fn leads(&self, own: &Situation) -> bool {
@@ -365,6 +390,8 @@ mod tests {
         silent: Vec<MetadId>,
         /// The peers whose responses are too late for Raft.
         late: Vec<MetadId>,
+        /// The metads whose dates are years ahead.
+        ahead: Vec<MetadId>,
     }
 
     impl Group {
@@ -378,6 +405,7 @@ mod tests {
                 cut: Vec::new(),
                 silent: Vec::new(),
                 late: Vec::new(),
+                ahead: Vec::new(),
             }
         }
 
@@ -385,10 +413,15 @@ mod tests {
             Group { cut: cut.to_vec(), ..Group::with_disks(&[5, 5, 5]) }
         }
 
+        fn wall_ms(&self, id: MetadId) -> u64 {
+            if self.ahead.contains(&id) { 1 << 36 } else { 0 }
+        }
+
         fn ask<T>(&mut self, question: impl FnOnce(&mut Fitness, &Situation) -> T) -> T {
             let disk_delay_ms = self.delays_ms[&1];
             let own = Situation {
                 now: self.now,
+                wall_ms: self.wall_ms(1),
                 configs: &self.configs,
                 vote: (0, 1),
                 is_leader: true,
@@ -407,7 +440,13 @@ mod tests {
                 if self.silent.contains(&peer) {
                     self.fitness.on_silence(self.now, peer);
                 } else {
-                    let condition = MetadCondition { disk_delay_ms, reached, missed, ..Default::default() };
+                    let condition = MetadCondition {
+                        disk_delay_ms,
+                        reached,
+                        missed,
+                        wall_ms: self.wall_ms(peer),
+                        ..Default::default()
+                    };
                     self.fitness.on_condition(self.now, peer, condition);
                 }
             }
@@ -537,5 +576,15 @@ mod tests {
             group.fitness.on_condition(group.now, 3, condition);
             assert_eq!(group.serves(), !is_elected);
         }
+    }
+
+    #[test]
+    fn a_leader_whose_date_is_ahead_of_a_quorum_gives_way_to_one_of_its_members() {
+        let run = |voters: usize, ahead: &[MetadId]| {
+            Group { ahead: ahead.to_vec(), ..Group::with_disks(&[5; 5][..voters]) }.run(99)
+        };
+        assert_eq!(run(3, &[1]), Some((6, 2)));
+        assert_eq!(run(5, &[1, 2]), Some((6, 3)));
+        assert_eq!([run(1, &[1]), run(2, &[1]), run(3, &[2]), run(3, &[1, 2, 3])], [None; 4]);
     }
 }

@@ -124,6 +124,7 @@ impl Transport {
     pub fn assess<T>(&self, metrics: &Metrics, decide: impl FnOnce(&mut Fitness, &Situation) -> T) -> T {
         let own = Situation {
             now: Instant::now(),
+            wall_ms: platform::wall_ms(),
             configs: metrics.membership_config.membership().get_joint_config(),
             vote: (metrics.vote.leader_id.term, metrics.vote.leader_id.node_id),
             is_leader: metrics.state.is_leader() && !self.muted.load(Ordering::Relaxed),

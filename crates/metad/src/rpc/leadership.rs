@@ -141,6 +141,19 @@ impl Leadership {
         self.elections.metrics()
     }
 
+    /// Returns whether this metad's date is far ahead of that of a quorum.
+    pub fn is_date_ahead(&self) -> bool {
+        self.transport.assess(&self.metrics.borrow(), |fitness, own| fitness.is_ahead(own, self.id))
+    }
+
+    /// Returns how far a running voter's clock is ahead of this metad's, in milliseconds.
+    pub fn clock_offset_ms(&self, id: MetadId) -> Option<i64> {
+        self.transport.assess(&self.metrics.borrow(), |fitness, own| {
+            // The last condition of a former voter is never updated.
+            fitness.clock_offset_ms(own, id).filter(|_| own.configs.iter().any(|voters| voters.contains(&id)))
+        })
+    }
+
     /// Returns the addresses of all members.
     pub fn member_addresses(&self) -> Vec<String> {
         self.metrics.borrow().membership_config.nodes().map(|(_, node)| node.addr.clone()).collect()

@@ -118,6 +118,7 @@ impl RaftRpc {
             disk_delay_ms: self.db.timer.delay_ms(),
             reached: fitness.checked(true),
             missed: fitness.checked(false),
+            wall_ms: platform::wall_ms(),
         }
     }
 

@@ -5,6 +5,7 @@ use crate::access::gate;
 use crate::access::roster::{Roster, stored};
 use crate::access::upstream::normalize;
 use crate::driver::Driver;
+use crate::raft::fitness::DATE_TOLERANCE_MS;
 use crate::rpc::convert::{parse_id, refused, request_id, unexpected};
 use crate::rpc::execute::outcome;
 use crate::rpc::leadership::{Leadership, members_in};
@@ -110,6 +111,7 @@ impl Issuer {
 
     /// Adds the contents of a metad's latest `Renew` call.
     pub fn sample_of(&self, metad: v1::EnrolledMetad) -> v1::MetadSample {
+        let clock_offset_ms = self.leadership.clock_offset_ms(metad.id);
         let reports = locked(&self.reports);
         let report = reports.get(&Subject::Metad(metad.id));
         v1::MetadSample {
@@ -117,6 +119,7 @@ impl Issuer {
             up: report.is_some_and(|report| report.at.elapsed() < CONTACT_TIMEOUT),
             dashboard: report.map(|report| report.dashboard.clone()).unwrap_or_default(),
             certificate_expires_ms: report.map_or(0, |report| report.expires_ms),
+            clock_offset_ms: clock_offset_ms.filter(|ms| ms.unsigned_abs() > DATE_TOLERANCE_MS),
         }
     }
 

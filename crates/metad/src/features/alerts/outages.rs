@@ -64,6 +64,10 @@ impl Outages {
 
 /// Returns whether this metad reports the outage for all voters that it can reach.
 pub(super) async fn is_reporter(members: &Members) -> bool {
+    // A quorum responds to this metad's checks, and reports the wrong date that keeps it from connecting.
+    if members.leadership.is_date_ahead() {
+        return false;
+    }
     let voters = members.upstream.voters().into_iter().map(|voter| (voter.id, voter.address));
     let responses = members.contact(voters.collect()).await;
     choose_reporter(responses.into_values().flatten()).is_none_or(|id| id == members.id)

@@ -59,6 +59,10 @@ pub fn run(hosts: &'static Hosts, role: Role, part: Part, effect: Effect, codes:
     println!("Result: {}", wait_for_diagnosis(&administrator, codes, fault, &metads)?);
     let incidents = administrator.told()?.incidents.clone();
     ensure!(!incidents.values().all(|state| is_closed(state)), "closed before the repair: {incidents:?}");
+    if matches!(effect, Effect::Ahead(minutes) if minutes > 60) {
+        let leader = host_with(Role::Leader, &hosts.json(sound[0], "status")?)?;
+        ensure!(leader != fault.host, "n{leader} still leads, although its date is far ahead");
+    }
     println!("Result: later commands take {:.1?}", run_commands(hosts, &sound, "late")?);
     guests.iter().filter(|guest| sound.contains(&guest.host)).try_for_each(RunningGuest::wait_for_commits)?;
 

@@ -1,7 +1,7 @@
 //! Compares the clocks of all hosts. The majority is taken to be right, even if the leader is not part of it.
 
 use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Area, Finding, Report};
+use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use errors::health_codes;
 use proto::text::{approximate_duration, count, list, text_if};
 use std::collections::BTreeMap;
@@ -30,6 +30,13 @@ fn clocks(evidence: &Evidence) -> BTreeMap<String, Clock> {
     };
     let mut clocks = BTreeMap::new();
     if let Some(leader) = evidence.leader().and_then(|leader| of_metad(leader.id)) {
+        // A date can be so wrong that the host's node cannot connect. Its voter still uses older connections.
+        for sample in &evidence.sample.metads {
+            if let (Some(metad), Some(offset_ms)) = (&sample.metad, sample.clock_offset_ms) {
+                let clock = Clock { offset_ms: leader.offset_ms.saturating_add(offset_ms), ..leader };
+                clocks.insert(metad.name.clone(), clock);
+            }
+        }
         for sample in evidence.sample.nodes.iter().filter(|sample| sample.reporting) {
             let clock =
                 Clock { offset_ms: leader.offset_ms.saturating_add(sample.clock_offset_ms), ..leader };
@@ -38,6 +45,13 @@ fn clocks(evidence: &Evidence) -> BTreeMap<String, Clock> {
     }
     clocks.extend(evidence.metads.keys().filter_map(|id| Some((evidence.metad_name(*id), of_metad(*id)?))));
     clocks
+}
+
+/// Returns the metad of a host whose date is past the end of the leader's certificate, so that it cannot connect.
+fn locked_out_metad(evidence: &Evidence, host: &str, clock: Clock) -> Option<u64> {
+    let expires_ms = evidence.leader()?.certificate_expires_ms;
+    let metad = evidence.sample.status.as_ref()?.metads.iter().find(|metad| metad.name == host)?;
+    (evidence.now_ms.saturating_add_signed(clock.offset_ms) > expires_ms).then_some(metad.id)
 }
 
 /// Describes an offset as `10m ahead of` or `10m behind`.
@@ -88,6 +102,10 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
                 clocks.len()
             ))
             .remedy("synchronize it with NTP; data is safe, but schedules and certificates need the time");
+        let finding = match locked_out_metad(evidence, name, *clock) {
+            Some(id) => finding.about(Rank::Impairment, Scope::Metad(id)),
+            None => finding,
+        };
         report.findings.push(finding.object(name).next_on(name, "timedatectl set-ntp true"));
     }
 }

@@ -779,3 +779,21 @@ fn loss_on_the_metads_network_names_the_leader_only_if_most_nodes_see_it() {
     (2..=4).for_each(|node| evidence.lose_packets(node, 1, 0.05, 5));
     assert_eq!(evidence.chain(), ["LINK_LOSSY/h1"], "one port carries both networks");
 }
+
+#[test]
+fn a_date_past_the_certificates_explains_why_its_host_is_down() {
+    let roots = |days: u64| {
+        let mut evidence = healthy();
+        evidence.kill(2, "certificate expired");
+        evidence.sample.nodes[1].reporting = false;
+        evidence.add_about(Health::Warn, "METAD_NOT_REPLICATING", ProblemSubject::of_metad(2));
+        evidence.sample.metads = vec![MetadSample {
+            metad: Some(EnrolledMetad { id: 2, name: "h2".into(), ..Default::default() }),
+            clock_offset_ms: Some((days * DAY_MS).cast_signed()),
+            ..Default::default()
+        }];
+        evidence.confirmed_roots()
+    };
+    assert_eq!(roots(700), ["CLOCK_SKEW/h2"]);
+    assert_eq!(roots(7), ["NODE_DOWN/h2", "CLOCK_SKEW/h2"]);
+}
