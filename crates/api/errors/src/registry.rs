@@ -82,6 +82,10 @@ error_codes! {
     /// that these daemons are stopped, or reconnect them. Do not repeat the request.
     REVOCATION_NOT_IN_FORCE = 2108, FAILURE, "Revocation is saved but not yet in force"
 
+    /// The date of the metad leader is more than an hour ahead of most voters' or most nodes' dates, so a new certificate
+    /// could last longer than intended. `blockctl doctor` names the wrong clock. Correct it, and try again.
+    LEADER_DATE_AHEAD = 2109, STATE, "Leader's date is too far ahead to issue a certificate"
+
     /// A host belongs to one cluster, under one name and address. To move it to another address, see
     /// `docs/guides/nodes-and-drives.md#change-ip-addresses`.
     /// To start over, run `blockctl node remove` on another host, and then

@@ -84,6 +84,12 @@ impl Issuer {
         outcome(&self.leadership, self.driver.submit(dry_run::current(), id, op.into()).await?)
     }
 
+    /// Fails unless the validity of a certificate may be counted from `now`, a reading of this host's clock.
+    async fn check_date(&self, now: SystemTime) -> Result<(), Status> {
+        let cluster_ms = self.driver.read_with_time(|_, cluster_ms| cluster_ms).await?;
+        check_date(now, cluster_ms, self.leadership.is_date_ahead())
+    }
+
     fn voters(&self) -> Vec<v1::MetadMember> {
         let voters = members_in(&self.leadership.metrics()).into_iter().filter(|member| member.voter);
         voters.map(|voter| v1::MetadMember { matched: None, ..voter }).collect()
@@ -155,9 +161,11 @@ impl Issuer {
         let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
         cluster::core::commands::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
         let role = role.parse::<schema::roles::Rights>().map_err(Status::invalid_argument)?;
-        let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
+        let now_ms = wall_ms();
+        let expires_ms = now_ms + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
         let roster = self.roster().await?;
+        self.check_date(SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms)).await?;
         let certificates = roster.issue(Subject::User(name.clone()), &public_key, &[], expires)?;
         let issuer = PublicKeyId(roster.newest()?.certificate.key_id());
         let voters = self.enrolled(&roster).into_iter().filter(|metad| metad.voter);
@@ -263,6 +271,18 @@ fn is_due(expires: SystemTime, now: SystemTime, lifetime: Duration, steady: bool
     steady && !(lifetime * 2 / 3..=lifetime * 2).contains(&remaining)
 }
 
+/// Fails if the voters or the nodes, whose date is `cluster_ms`, contradict the leader's date `now`.
+fn check_date(now: SystemTime, cluster_ms: u64, is_ahead_of_voters: bool) -> Result<(), Status> {
+    let latest = SystemTime::UNIX_EPOCH + Duration::from_millis(cluster_ms.saturating_add(DATE_TOLERANCE_MS));
+    if now <= latest && !is_ahead_of_voters {
+        return Ok(());
+    }
+    let message = "the metad leader cannot issue a certificate";
+    let cause = "its date is more than an hour ahead of the other hosts' dates";
+    let fix = "correct the clock that `blockctl doctor` names, and try again";
+    Err(crate::access::refuse(ErrorCode::LEADER_DATE_AHEAD, [message, cause, fix]))
+}
+
 fn applicant(request: &v1::EnrollRequest) -> Result<Applicant, Status> {
     let v1::EnrollRequest { name, address, zone, .. } = request.clone();
     if !platform::config::is_endpoint(&address) {
@@ -301,7 +321,9 @@ impl EnrollmentService for Issuer {
             }
         }
         let hosts = Vec::from_iter(normalize(&request.hosts));
-        let expires = SystemTime::now() + self.lifetime;
+        let now = SystemTime::now();
+        self.check_date(now).await?;
+        let expires = now + self.lifetime;
         // A key that cannot be certified must not use the token up.
         roster.issue(Subject::Metad(0), &request.public_key, &hosts, expires)?;
         let op = Enroll { token: token.to_vec(), key: PublicKeyId(key), applicant: applicant(&request)? };
@@ -353,6 +375,7 @@ impl EnrollmentService for Issuer {
         let signing = roster.signing()?;
         let outdated = !old.names_issuer(&signing.certificate) || *old.hosts() != hosts;
         let next = if outdated || is_due(old.expires(), now, self.lifetime, steady) {
+            self.check_date(now).await?;
             // A clock that was set back must not shorten the validity.
             let earliest = if steady { now } else { peer.certificate.expires() };
             let expires = earliest.max(now + self.lifetime);
@@ -383,5 +406,13 @@ mod tests {
         for expires in [now + 19 * day, now - day, now + 400 * day] {
             assert!(due(expires, true) && !due(expires, false));
         }
+    }
+
+    #[test]
+    fn a_date_ahead_of_the_voters_or_the_nodes_is_refused() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_millis(10 * DATE_TOLERANCE_MS);
+        assert!(check_date(now, 9 * DATE_TOLERANCE_MS, false).is_ok());
+        assert!(check_date(now, 8 * DATE_TOLERANCE_MS, false).is_err());
+        assert!(check_date(now, 10 * DATE_TOLERANCE_MS, true).is_err());
     }
 }
