@@ -162,6 +162,11 @@ health_codes! {
     /// replicas, and then drain and remove this drive. E1106 lists the steps.
     DRIVE_ROLLED_BACK "Drive was restored from an image or copied"
 
+    /// These drives have not verified all their data for twice the period in the setting `scrub`, and for at least a
+    /// week, so corruption could go unnoticed. A scrub falls behind on a drive that is busy or often restarted.
+    /// `blockctl drive scrub DRIVE` runs a faster pass, whose end also ends the warning.
+    DRIVE_SCRUB_OVERDUE "Drives have not been scrubbed in time"
+
     /// The drive takes more than 20 ms per operation, and is ten times slower than drives with a comparable load.
     /// Check its SMART data, the kernel log, and whether other programs use the device. If the device is at fault,
     /// retire it with `blockctl drive drain DRIVE`.

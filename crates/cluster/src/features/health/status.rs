@@ -17,12 +17,15 @@ use crate::features::keys;
 use crate::registry::View;
 use crate::state::MetaState;
 use errors::health_codes;
-use proto::text::{abbreviate, count as counted, format_size};
+use proto::text::{abbreviate, count as counted, format_ms, format_size};
 use proto::{BranchId, DriveId};
 use schema::refusal::AdminRefusal;
 use schema::rows::{DownCause, Fill};
 use schema::v1::{self, Health, HealthCheck, ProblemSubject};
 use std::collections::BTreeSet;
+
+/// No scrub is overdue before this time, because a large drive cannot keep up with a very short period.
+const SCRUB_OVERDUE_MIN_MS: u64 = 7 * 86_400_000;
 
 /// The surveys of all branches, summed. The counts are numbers of branches.
 #[derive(Default)]
@@ -77,6 +80,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     core.clone_checks(state, &mut checks);
     drive_checks(core, state, &conditions, &placements, &mut checks);
     checks.extend(state.whole_drives().filter_map(|drive| error_check(core, state, drive)));
+    checks.extend(scrub_check(state));
     growth_checks(core, state, &mut checks);
     report_checks(core, state, &mut checks);
     core.comparison_checks(state, &mut checks);
@@ -295,6 +299,34 @@ fn error_check(core: &Core, state: &MetaState, drive: DriveId) -> Option<HealthC
     );
     let check = HealthCheck::warning(health_codes::DRIVE_ERRORS, text, action);
     Some(HealthCheck { since_ms: Some(errors.first_ms), ..check.about(ProblemSubject::of_drive(drive)) })
+}
+
+/// Warns of the drives that have completed no scrub for two periods. A pass takes one, or longer on a busy drive.
+fn scrub_check(state: &MetaState) -> Option<HealthCheck> {
+    let period_ms = state.settings().scrub_ms;
+    if period_ms == 0 {
+        return None;
+    }
+    let limit_ms = period_ms.saturating_mul(2).max(SCRUB_OVERDUE_MIN_MS);
+    let timeline = state.timeline();
+    // The timeline knows of a jump of the clock only from the next command on.
+    let now_ms = state.header().clock.wall_ms();
+    let is_overdue = |id: &DriveId| {
+        let drive = &state.drives()[id];
+        let since_ms = state.last_scrub(*id).map_or(drive.added_ms, |scrub| scrub.ended_ms);
+        drive.down.is_none() && timeline.age_ms(since_ms, now_ms) > limit_ms
+    };
+    let overdue = Vec::from_iter(state.whole_drives().filter(is_overdue));
+    let first = overdue.first()?;
+    let name = |id: &DriveId| format!("{id} on {}", state.node_name(state.drives()[id].node));
+    let text = format!(
+        "{} without a complete scrub for over {}: {}",
+        counted(overdue.len(), "drive"),
+        format_ms(limit_ms),
+        abbreviate(&Vec::from_iter(overdue.iter().map(name)))
+    );
+    let action = format!("scrub each of them, beginning with `blockctl drive scrub {first}`");
+    Some(HealthCheck::warning(health_codes::DRIVE_SCRUB_OVERDUE, text, action))
 }
 
 /// Adds a check for each drive whose device has been enlarged.

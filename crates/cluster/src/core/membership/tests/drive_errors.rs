@@ -77,3 +77,24 @@ fn only_its_own_pass_ends_a_scrub_job() {
     }
     assert_eq!(fleet.state.jobs()[&pending].message, "Found 2 bad blocks");
 }
+
+#[test]
+fn a_scrub_is_overdue_after_two_periods_that_have_really_passed() {
+    let overdue_after = |fleet: &mut Fleet, days: u64| {
+        fleet.now = fleet.now + Span::secs(days * 86_400);
+        // The leader commits its clocks once a minute.
+        fleet.run(Span::secs(70));
+        let check = fleet.status().checks.into_iter().find(|check| check.code == "DRIVE_SCRUB_OVERDUE");
+        check.map(|check| check.text)
+    };
+    let mut fleet = Fleet::new(3);
+    fleet.clock_ahead_ms = 400 * 86_400_000;
+    assert_eq!(overdue_after(&mut fleet, 27), None);
+    assert!(overdue_after(&mut fleet, 2).unwrap().starts_with("3 drives"));
+    assert_eq!(fleet.status().health(), v1::Health::Warn);
+
+    report(&mut fleet, 1, DriveCounts { scrub_passes: 1, ..Default::default() });
+    assert!(overdue_after(&mut fleet, 0).unwrap().starts_with("2 drives"));
+    fleet.set("scrub", "0");
+    assert_eq!(overdue_after(&mut fleet, 0), None);
+}
