@@ -283,6 +283,9 @@ impl Upstream {
         if roster.standing(&Subject::Metad(id), old.certificate().key_id()) != Standing::Good {
             return Err("it has expired. Check the clock, or run: blockctl cluster join TOKEN".into());
         }
+        if self.leadership.is_date_ahead() {
+            return Err("this host's date is far ahead of the other voters' dates. Correct its clock".into());
+        }
         tracing::warn!("this metad's certificate has expired; issuing a new one");
         let credential = issue_own(roster, id, old.key(), &self.own.hosts, lifetime)
             .map_err(|s| s.message().to_owned())?;
