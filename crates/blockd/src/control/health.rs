@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// An attachment that has waited for less than this is normal and is not reported.
 const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The same for a write to the state directory.
+const STATE_DIR_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The problem of a node whose shard does not respond to a query.
 pub const SHARD_UNRESPONSIVE: &str = "the event loop is not responding";
@@ -251,13 +253,8 @@ pub fn problems(member: &Member, status: &Status) -> Vec<NodeProblem> {
         }
         Some(_) => None,
     };
-    let system_disk = member.state_dir_delay().filter(|delay| delay.as_secs() >= 10).map(|delay| {
-        let text = format!(
-            "a write to its system disk has hung for {}, so new clients must wait",
-            format_age(delay)
-        );
-        NodeProblem::new(NodeProblemKind::StateDir, text)
-    });
+    let system_disk =
+        system_disk_problem(member).map(|text| NodeProblem::new(NodeProblemKind::StateDir, text));
     drives
         .chain(system_disk)
         .chain(stalled)
@@ -266,4 +263,13 @@ pub fn problems(member: &Member, status: &Status) -> Vec<NodeProblem> {
         .chain(metad_problem.map(|text| NodeProblem::new(NodeProblemKind::NoMetad, text)))
         .chain(snapshot.refused.as_deref().map(|text| NodeProblem::new(NodeProblemKind::Refused, text)))
         .collect()
+}
+
+fn system_disk_problem(member: &Member) -> Option<String> {
+    if let Some(delay) = member.state_dir_delay().filter(|delay| *delay >= STATE_DIR_GRACE_PERIOD) {
+        let delay = format_age(delay);
+        return Some(format!("a write to its system disk has hung for {delay}, so new clients must wait"));
+    }
+    let error = platform::locked(&member.state_dir_error).clone()?;
+    Some(format!("writes to its system disk fail ({error}). Check the disk and its file system"))
 }

@@ -108,6 +108,8 @@ pub struct Member {
     pub state: Arc<StateDir>,
     /// The latest measurement of its file system. Heartbeats must not wait for that disk.
     pub(super) state_dir_space: Mutex<Option<FileSystemSpace>>,
+    /// The error of the latest test write to that file system.
+    pub(super) state_dir_error: Mutex<Option<String>>,
     /// The starts of the updates of the state directory, oldest first. Each update owns its entry until it ends.
     state_dir_updates: Mutex<Vec<Weak<Instant>>>,
     /// The nodes of the cluster and the ids of their keys. It is empty until metad has sent them.
@@ -153,6 +155,7 @@ impl Member {
             mounts: Mounts::default(),
             state,
             state_dir_space: Mutex::default(),
+            state_dir_error: Mutex::default(),
             state_dir_updates: Mutex::default(),
             placement: Mutex::default(),
             combiner: Mutex::new(Combiner::new(shards.count())),

@@ -64,13 +64,22 @@ async fn measure_state_dir(member: Arc<Member>) {
     }
 }
 
-/// Writes to the system disk, so that the node reports a hang before a new client has to wait for it.
+/// Writes to the system disk, so that the node reports a hang or an error before a new client meets it.
 async fn test_state_dir(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(platform::until_tick(WRITE_TEST_INTERVAL)).await;
-        if let Err(error) = member.update_state_dir(|state| write_test(state.dir.path())).await {
-            tracing::warn!(%error, "cannot write to state_dir");
+        let has_failed = locked(&member.state_dir_error).is_some();
+        let interval = if has_failed { INTERVAL } else { WRITE_TEST_INTERVAL };
+        tokio::time::sleep(platform::until_tick(interval)).await;
+        let error = match member.update_state_dir(|state| write_test(state.dir.path())).await {
+            Ok(()) => None,
+            // A full disk has a health check of its own.
+            Err(StateError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => None,
+            Err(error) => Some(error.to_string()),
+        };
+        if error.is_some() && !has_failed {
+            tracing::warn!(error, "cannot write to state_dir");
         }
+        *locked(&member.state_dir_error) = error;
     }
 }
 

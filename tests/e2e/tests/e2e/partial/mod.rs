@@ -47,6 +47,7 @@ matrix! {
     system_disk_of_a_standby_hangs: Standby, SystemDisk, Io("write,flush hang"), "NODE_PROBLEM";
     system_disk_is_slow: Leader, SystemDisk, Io("flush 800ms"), "METAD_DISK_SLOW";
     system_disk_fails_writes: Leader, SystemDisk, Io("write,flush fail"), "METAD_DOWN";
+    system_disk_of_a_standby_fails_writes: Standby, SystemDisk, Io("write,flush fail"), "NODE_PROBLEM";
     system_disk_is_full: Follower, SystemDisk, Full, "STATE_DIR_FULL";
 
     storage_port_loses_packets: Standby, StoragePort, Loss(5), "LINK_LOSSY";
