@@ -267,12 +267,17 @@ impl Fitness {
 
     fn count_symptoms(&mut self, own: &Situation) {
         let running = own.voters(|id| id == self.me || self.conditions.contains_key(&id));
+        // A voter whose date is far ahead may refuse its peers' certificates, which says nothing about its links.
+        let ahead = own.voters(|id| self.is_ahead(own, id));
         let mut present = BTreeSet::new();
         for &from in &running {
             if self.is_slow(own, from) {
                 present.insert(Symptom::Disk(from));
             }
-            for &to in &running {
+            if ahead.contains(&from) {
+                continue;
+            }
+            for &to in running.difference(&ahead) {
                 let is_late = from == self.me && !self.acknowledges(own, to) && !self.is_slow(own, to);
                 if is_late || self.misses(from, to) {
                     present.extend([Symptom::Link(from, to), Symptom::Link(to, from)]);
@@ -576,6 +581,16 @@ mod tests {
             group.fitness.on_condition(group.now, 3, condition);
             assert_eq!(group.serves(), !is_elected);
         }
+    }
+
+    #[test]
+    fn checks_that_fail_under_a_wrong_date_blame_no_link() {
+        let mut group = Group { ahead: vec![2], ..Group::with_cuts(&[(2, 3)]) };
+        group.run(99);
+        assert_eq!(group.faults(), []);
+        group.ahead.clear();
+        group.run(99);
+        assert_eq!(group.faults().len(), 1);
     }
 
     #[test]
