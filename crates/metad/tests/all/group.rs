@@ -10,6 +10,7 @@ use api::v1::local_service_client::LocalServiceClient;
 use api::v1::node_service_client::NodeServiceClient;
 use api::v1::raft_service_client::RaftServiceClient;
 use api::v1::{self, MetadMember};
+use client::control::{Control, Rpc};
 use metad::config::Config;
 use metad::host::Host;
 use metad::raft::types::Raft;
@@ -28,6 +29,7 @@ mod restored;
 mod roles;
 mod volumes;
 
+const TIMEOUT: Duration = Duration::from_secs(60);
 const KEEPALIVE: Duration = Duration::from_secs(20);
 
 struct TestMetad {
@@ -105,6 +107,10 @@ impl TestMetad {
     fn local(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::new(self.socket())
     }
+    /// Returns a client like those of blockctl, the backup daemon and the dashboard, which waits for a leader.
+    fn control(&self) -> Control {
+        Control::new(vec![format!("{}/sock", self.state_dir.display())], TIMEOUT).unwrap().patient(TIMEOUT)
+    }
     fn bootstrap(&self) -> LocalServiceClient<Channel> {
         LocalServiceClient::new(self.socket())
     }
@@ -119,14 +125,8 @@ impl TestMetad {
         created
     }
     async fn token(&self, ttl_ms: u64, node_only: bool) -> Token {
-        self.local()
-            .token(v1::TokenRequest { ttl_ms, node_only })
-            .await
-            .unwrap()
-            .get_ref()
-            .token
-            .parse()
-            .unwrap()
+        let request = v1::TokenRequest { ttl_ms, node_only };
+        self.control().call(request, Rpc::token).await.unwrap().token.parse().unwrap()
     }
     /// Enrolls this metad as a standby in the cluster of `member`.
     async fn join(&self, member: &TestMetad) {
@@ -139,7 +139,7 @@ impl TestMetad {
     }
     async fn join_as_voter(&self, member: &TestMetad) {
         self.join(member).await;
-        member.local().add_metad(promote(self.id)).await.unwrap();
+        member.control().call(promote(self.id), Rpc::add_metad).await.unwrap();
     }
     fn member(&self) -> MetadMember {
         MetadMember { id: self.id, address: self.address.clone(), voter: true, matched: None }

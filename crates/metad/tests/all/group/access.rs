@@ -227,7 +227,12 @@ async fn a_standby_forwards_in_its_callers_name_and_holds_no_metadata() {
 
     // The leader can be removed through its own socket, and is then refused.
     m2.local().add_metad(promote(2)).await.unwrap();
-    wait_until("the removal", async || m1.local().remove_metad(remove(1)).await.is_ok()).await;
+    let is_removed = async || {
+        // The successor may complete the removal before the call is repeated.
+        let result = m1.local().remove_metad(remove(1)).await;
+        result.is_ok() || code(result) == 2102
+    };
+    wait_until("the removal", is_removed).await;
     let is_refused = async || {
         let result = m1.local().status(v1::StatusRequest {}).await;
         result.is_err() && code(result) == 2102

@@ -1,14 +1,12 @@
 //! Members that run and respond, but whose disks or links do not work.
 
 use super::*;
-use client::control::{Control, Rpc, request_id};
+use client::control::request_id;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a cluster of three metads and returns them, the leader first.
 async fn group(dir: &Path) -> [TestMetad; 3] {
@@ -26,11 +24,6 @@ async fn stop_all(all: impl IntoIterator<Item = TestMetad>) {
 
 fn hang_disk(metad: &TestMetad) -> redb::WriteTransaction {
     (metad.database_lock)().unwrap()
-}
-
-/// Returns a client like those of blockctl, the backup daemon and the dashboard.
-fn local_client(metad: &TestMetad) -> Control {
-    Control::new(vec![format!("{}/sock", metad.state_dir.display())], TIMEOUT).unwrap()
 }
 
 /// Returns a client like those of the CSI driver and the mapping service, which knows only this metad.
@@ -71,8 +64,8 @@ async fn a_leader_whose_disk_hangs_gives_way_and_sends_its_clients_on() {
 
     let hang = hang_disk(faulty);
     tokio::join!(
-        commit(local_client(faulty), "local"),
-        commit(local_client(&all[1]), "forwarded"),
+        commit(faulty.control(), "local"),
+        commit(all[1].control(), "forwarded"),
         commit(remote_client(faulty), "remote"),
     );
     let stream_ends = async { while let Ok(Some(_)) = updates.message().await {} };
@@ -83,7 +76,7 @@ async fn a_leader_whose_disk_hangs_gives_way_and_sends_its_clients_on() {
 
     drop(hang);
     wait_for_faults(faulty, &[]).await;
-    let listed = local_client(faulty).call(v1::ListNodesRequest {}, Rpc::list_nodes).await.unwrap();
+    let listed = faulty.control().call(v1::ListNodesRequest {}, Rpc::list_nodes).await.unwrap();
     assert_eq!(listed.nodes.len(), 5);
     stop_all(all).await;
 }
@@ -93,7 +86,7 @@ async fn a_follower_whose_disk_hangs_is_named_and_still_forwards_requests() {
     let dir = tempfile::tempdir().unwrap();
     let all = group(dir.path()).await;
     let hang = hang_disk(&all[2]);
-    commit(local_client(&all[0]), "a").await;
+    commit(all[0].control(), "a").await;
     wait_for_faults(&all[2], &[("METAD_DISK_SLOW", all[2].id)]).await;
     drop(hang);
     wait_for_faults(&all[2], &[]).await;
@@ -114,7 +107,7 @@ async fn assert_leader_outlasts_a_stall(all: &[TestMetad]) {
         .await;
         drop(hangs);
     };
-    tokio::join!(commit(local_client(&all[0]), "a"), recover);
+    tokio::join!(commit(all[0].control(), "a"), recover);
     assert_eq!(term(), before);
 }
 
@@ -178,7 +171,7 @@ async fn a_leader_that_receives_only_small_packets_gives_way_and_is_named() {
 
     mtu.store(8000, Ordering::Relaxed);
     wait_until("another leader", async || all[1..].iter().any(TestMetad::is_leader)).await;
-    commit(local_client(&all[1]), "a").await;
+    commit(all[1].control(), "a").await;
     wait_for_faults(&all[1], &[("METAD_NOT_REPLICATING", all[0].id)]).await;
     mtu.store(usize::MAX, Ordering::Relaxed);
     wait_for_faults(&all[1], &[]).await;
