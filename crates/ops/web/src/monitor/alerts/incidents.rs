@@ -38,6 +38,12 @@ fn is_symptom(problem: &Problem) -> bool {
     SYMPTOMS.contains(&problem.code.as_str())
 }
 
+/// Returns whether the problem takes replicas out of service.
+fn is_outage(problem: &Problem) -> bool {
+    [codes::DRIVE_DOWN, codes::DRIVE_SLOW, codes::LINK_DOWN, codes::NODE_DOWN]
+        .contains(&problem.code.as_str())
+}
+
 fn is_cause(problem: &Problem) -> bool {
     !problem.is_consequence && !is_symptom(problem)
 }
@@ -151,6 +157,8 @@ fn find(log: &IncidentLog, group: &[Problem]) -> Option<usize> {
         .or_else(|| with_cause(&|old| !old.is_over && group.iter().any(|problem| old.is_same(problem))))
         // The code has changed, as when a drive that was filling up is full.
         .or_else(|| with_cause(&|old| !old.is_over && !old.is_present && has_same_object(old)))
+        // The cause has appeared just after its symptoms, as when a hanging drive times out after the rebuild.
+        .or_else(|| with_cause(&|old| !old.is_over && !old.is_present && is_symptom(old) && is_outage(root)))
         .or_else(|| with_problem(&|old| is_symptom(old) && is_symptom(root)))
 }
 

@@ -152,6 +152,7 @@ fn an_incident_is_repeated_only_if_it_gets_worse_or_has_another_cause() {
 fn a_fault_whose_signs_change_is_one_incident() {
     for steps in [
         ["DRIVE_DOWN/d >DRIVE_ERRORS/d", "DRIVE_ERRORS/d >DRIVE_RETRIED/d", "DRIVE_ERRORS/d"],
+        ["VOLUME_DEGRADED", "DRIVE_DOWN/d", "DRIVE_ERRORS/d"],
         ["LINK_DOWN/n2!", "NODE_FLAPPING/n2", "LINK_LOSSY/n2"],
         ["METAD_DOWN/m2", "METAD_NOT_REPLICATING/m2", "LINK_DOWN/n2! >METAD_NOT_REPLICATING/m2"],
         [HOST_DOWN, "VOLUME_DEGRADED AWAITING_ABSENT_HOST/n2!", "VOLUME_DEGRADED NODE_PROBLEM/n1"],
