@@ -324,13 +324,15 @@ impl Reader {
         }
         let mut job = self.jobs.remove(key);
         job.verify(cx);
+        // metad asks only about blocks that were found earlier, so each mount would count them again.
+        let is_known_loss = matches!(job.purpose, Purpose::Damage);
         for (index, block) in
             (job.first..).zip(&job.blocks).filter(|(_, block)| block.state == BlockState::Bad)
         {
             let is_new = reporter.on_bad_read(cx, index % BLOCKS_PER_EXTENT, block);
             // A block without a page was already lost on the source of a resync, so this drive is not at fault.
             let was_read = block.page.is_some() && !job.unreadable.contains(&((index - job.first) as usize));
-            cx.counts.checksum_errors += u64::from(is_new && was_read);
+            cx.counts.checksum_errors += u64::from(is_new && was_read && !is_known_loss);
         }
         Some(job)
     }

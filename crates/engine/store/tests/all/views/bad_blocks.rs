@@ -1,6 +1,7 @@
 //! Tests of the detection, reporting and repair of corrupt blocks.
 
 use super::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, read, record, refused, set};
+use proto::control::damage::{BadRun, DamageQuery};
 use proto::message::{BadBlock, BlockState, Reply, Request, View};
 use proto::{BlockRange, Epoch, JobId, Payload, RecordKind, Refusal, RetentionList, Span, Version};
 use store::{Effect, Event};
@@ -27,6 +28,12 @@ fn corrupt_block(bench: &mut Bench, block: u32) -> u64 {
     let at = data_offset(bench, block);
     bench.medium.flip_bit(at, 9);
     at
+}
+/// Asks whether a lost block is still bad, as metad does after each mount.
+fn ask_about_loss(bench: &mut Bench, block: u32) {
+    let run = BadRun { chunk: CHUNK, blocks: BlockRange::new(block, 1), from: g(1), until: BadRun::CURRENT };
+    bench.event(Event::Damage(DamageQuery { branch: BRANCH, runs: vec![run] }));
+    bench.advance(Span::secs(1));
 }
 /// Returns the bad blocks reported to sessions since the last call.
 fn reported(bench: &mut Bench) -> Vec<BadBlock> {
@@ -121,6 +128,16 @@ fn a_corrupt_block_counts_once_and_an_unreadable_one_counts_as_a_read_error() {
     bench.request(read(View::Head, 7, 1));
     let counts = bench.store.counts();
     assert_eq!((counts.read_errors, counts.write_errors, counts.checksum_errors), (1, 0, 1));
+}
+
+#[test]
+fn a_lost_block_does_not_count_again_after_a_mount() {
+    let mut bench = written();
+    corrupt_block(&mut bench, 5);
+    bench.restart(false);
+    ask_about_loss(&mut bench, 5);
+    states(&mut bench, View::Head);
+    assert_eq!((bench.store.usage().bad_blocks, bench.store.counts().checksum_errors), (1, 0));
 }
 
 #[test]
@@ -269,6 +286,7 @@ fn a_resync_continues_past_a_block_that_is_corrupt_on_the_source() {
         assert_eq!(states(&mut bench, View::Head), want, "after a checkpoint");
         for power in [false, true] {
             bench.restart(power);
+            ask_about_loss(&mut bench, 5);
             assert_eq!(states(&mut bench, View::Head), want);
             assert_eq!(bench.store.counts().checksum_errors, 0, "the target's drive is sound");
         }
