@@ -10,7 +10,7 @@ use schema::roles::Role;
 
 /// How long before its expiry a credential causes a warning.
 const LEAD_MS: u64 = 30 * 86_400_000;
-/// A token with at most this lifetime is meant to expire.
+/// A token with at most this lifetime is meant to expire, so it affects neither the status nor the alerts.
 const TEMPORARY_MS: u64 = 86_400_000;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
@@ -156,7 +156,7 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
     for token in &evidence.tokens {
         let (name, Some(expires_ms)) = (&token.name, token.expires_ms) else { continue };
         let lifetime_ms = expires_ms.saturating_sub(token.created_ms);
-        if lifetime_ms <= TEMPORARY_MS {
+        if evidence.is_status && lifetime_ms <= TEMPORARY_MS {
             continue;
         }
         // A token that was meant to last a week needs no warning from its first day on.

@@ -456,6 +456,24 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
 }
 
 #[test]
+fn only_doctor_names_a_temporary_token() {
+    let mut evidence = healthy();
+    evidence.tokens = vec![ApiToken {
+        name: "t".into(),
+        created_ms: NOW_MS - 50_000,
+        expires_ms: Some(NOW_MS + 10_000),
+        role: "admin:lab".into(),
+        ..ApiToken::default()
+    }];
+    assert_eq!(
+        evidence.verdict().next_command,
+        "blockctl token create t --role admin --project lab --ttl 1h --replace"
+    );
+    evidence.is_status = true;
+    assert!(evidence.codes().is_empty());
+}
+
+#[test]
 fn a_nodes_own_problems_explain_known_findings_or_become_new_ones() {
     let mut evidence = healthy();
     evidence.add_about(Health::Warn, "DRIVE_DOWN", ProblemSubject::of_drive(DriveId(2)));
