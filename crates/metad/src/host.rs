@@ -77,7 +77,13 @@ impl Host {
         let database = dir.path().join(DATABASE_FILE);
         let bytes = move || RESERVE_BYTES + database.metadata().map_or(0, |file| file.len());
         let reserve = Reserve::keep(dir.path(), bytes).context("cannot start a thread")?;
-        let listener = bind(&dir, "metad.addr", &config.address, BIND_WAIT).await?;
+        let credential = Credential::load(&dir.path().join(CREDENTIAL_FILE))?;
+        let listener = bind(&dir, "metad.addr", &config.address, BIND_WAIT).await;
+        if listener.is_err() {
+            // The original may no longer respond by the time that someone corrects a clone's address.
+            check_not_clone(&dir, None, credential.as_ref()).await?;
+        }
+        let listener = listener?;
         let bound = config.address.with_port(listener.local_addr()?.port());
         let address = config.advertise.clone().unwrap_or_else(|| bound.to_string());
         let metrics = match &config.metrics_address {
@@ -86,8 +92,7 @@ impl Host {
         };
         let site = open_site(&dir, config).await?;
         let (local, started) = LocalRpc::new(config, advertised(config, &address, site.as_ref())?);
-        let credential = Credential::load(&dir.path().join(CREDENTIAL_FILE))?;
-        check_not_clone(&dir, &address, credential.as_ref()).await?;
+        check_not_clone(&dir, Some(&address), credential.as_ref()).await?;
         match credential {
             Some(credential) => local.start(credential).await?,
             None if dir.path().join(DATABASE_FILE).exists() => bail!(
@@ -173,14 +178,20 @@ impl Host {
 
 /// Fails if this metad already responds on another host at its previous address, or has ever done so. The
 /// clone of a sole voter needs no votes, and would lead a second cluster with the same nodes.
+///
+/// `address` is the advertised address, or `None` if this metad cannot listen.
 async fn check_not_clone(
     dir: &LockedDir,
-    address: &str,
+    address: Option<&str>,
     credential: Option<&Credential>,
 ) -> anyhow::Result<()> {
     let previous = dir.read(ADVERTISED_FILE)?;
-    let has_moved = previous.as_deref() != Some(address);
-    if (has_moved || is_elsewhere(address).await)
+    let has_moved = previous.as_deref() != address;
+    let is_suspect = match address {
+        Some(address) => has_moved || is_elsewhere(address).await,
+        None => true,
+    };
+    if is_suspect
         && dir.read(CLONE_FILE)?.is_none()
         && let (Some(previous), Some(credential)) = (previous, credential)
         && let Subject::Metad(id) = credential.identity().subject
@@ -197,7 +208,7 @@ async fn check_not_clone(
             "{reason}. Run blockctl node reset on it, or see docs/guides/nodes-and-drives.md#after-cloning-a-host"
         );
     }
-    if has_moved {
+    if has_moved && let Some(address) = address {
         dir.write(ADVERTISED_FILE, address)?;
     }
     Ok(())

@@ -131,6 +131,16 @@ async fn all_members_move_at_once_and_keep_their_addresses_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clone_of_a_sole_voter_does_not_start_even_after_the_original_has_stopped() {
+    check_clone_stays_out(NEW_IP).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_is_recognized_although_it_cannot_bind_its_address() {
+    check_clone_stays_out("203.0.113.77").await;
+}
+
+/// Starts a clone at `first_ip` beside its original, and then alone at a usable address.
+async fn check_clone_stays_out(first_ip: &str) {
     let dir = tempfile::tempdir().unwrap();
     let original = start(dir.path(), 1).await;
     original.init_alone().await;
@@ -138,12 +148,14 @@ async fn a_clone_of_a_sole_voter_does_not_start_even_after_the_original_has_stop
     for file in ["format", "advertised", "credential.pem", "metad.redb"] {
         std::fs::copy(original.state_dir.join(file), dir.path().join("clone").join(file)).unwrap();
     }
-    let text = format!("state_dir = 'clone'\nadmin_socket = 'clone/sock'\naddress = '{NEW_IP}:0'\n");
-    let config = Config::parse(&text, &dir.path().join("metad.toml")).unwrap();
-    let refusal = async || Host::open(&config).await.map(drop).unwrap_err().to_string();
-    assert!(refusal().await.contains("is a clone of metad 1"));
+    let refusal = async |ip: &str| {
+        let text = format!("state_dir = 'clone'\nadmin_socket = 'clone/sock'\naddress = '{ip}:0'\n");
+        let config = Config::parse(&text, &dir.path().join("metad.toml")).unwrap();
+        Host::open(&config).await.map(drop).unwrap_err().to_string()
+    };
+    assert!(refusal(first_ip).await.contains("is a clone of metad 1"));
     original.stop().await;
-    assert!(refusal().await.contains("is a clone of metad 1"));
+    assert!(refusal(NEW_IP).await.contains("is a clone of metad 1"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
