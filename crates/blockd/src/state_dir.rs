@@ -5,15 +5,14 @@
 
 use hex::FromHex;
 use node::RetryRecord;
-use platform::locked;
 pub use platform::state_dir::StateError;
 use platform::state_dir::{LOCK_WAIT, LockedDir};
+use platform::{boot_id, locked};
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
 use shard::clients::{self, Clients};
 use shard::export::vhost_user;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -379,24 +378,6 @@ pub(crate) fn parse_drive(line: &str) -> Option<(DriveId, PathBuf)> {
     Some((DriveId(u64::from_str_radix(id, 16).ok()?), path.into()))
 }
 
-/// Environment variable that overrides the boot id with 32 hexadecimal digits. Tests change it to simulate a
-/// power failure.
-const BOOT_ID_OVERRIDE: &str = "BLOCKD_TEST_BOOT_ID";
-
-/// Returns the kernel's boot id. If it differs from the one on a drive, the machine has restarted and
-/// unflushed writes may be lost.
-///
-/// # Errors
-/// Fails if the id cannot be read or parsed.
-pub fn boot_id() -> io::Result<[u8; 16]> {
-    let text = match std::env::var(BOOT_ID_OVERRIDE) {
-        Ok(text) => text,
-        Err(_) => std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?,
-    };
-    let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
-    FromHex::from_hex(digits).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-}
-
 /// Parses a cluster id of 32 hexadecimal digits. Hyphens are ignored.
 ///
 /// # Errors
@@ -493,10 +474,5 @@ mod tests {
             state.drives().unwrap(),
             [(DriveId(1), "/dev/c".into()), (DriveId(2), "/a file".into())].into()
         );
-    }
-
-    #[test]
-    fn boot_id_is_stable() {
-        assert_eq!(boot_id().unwrap(), boot_id().unwrap());
     }
 }

@@ -13,7 +13,6 @@
 //! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
 //! the range as stale. See `docs/guides/lost-replicas.md`.
 
-use crate::state_dir::boot_id;
 use anyhow::{Context, bail};
 use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::keys::{Cipher, DataKeyId};
@@ -348,7 +347,7 @@ impl Salvage {
     /// # Errors
     /// Fails if no drive is usable, if the drives belong to different clusters, or if there are too many.
     pub fn open(paths: &[PathBuf]) -> anyhow::Result<Salvage> {
-        let boot = boot_id()?;
+        let boot = platform::boot_id()?;
         let mut sources = Vec::new();
         let mut unreadable = Vec::new();
         let mut cluster = None;

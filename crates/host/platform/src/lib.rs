@@ -119,6 +119,26 @@ pub fn host_name() -> Option<String> {
     name.trim().split('.').next().filter(|short| !short.is_empty()).map(String::from)
 }
 
+/// Environment variable that overrides the boot id with 32 hexadecimal digits. Tests change it to simulate a
+/// power failure.
+const BOOT_ID_OVERRIDE: &str = "BLOCKD_TEST_BOOT_ID";
+
+/// Returns the kernel's boot id. If it differs from the one on a drive, the machine has restarted and
+/// unflushed writes may be lost.
+///
+/// # Errors
+/// Fails if the id cannot be read or parsed.
+pub fn boot_id() -> std::io::Result<[u8; 16]> {
+    let text = match std::env::var(BOOT_ID_OVERRIDE) {
+        Ok(text) => text,
+        Err(_) => std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?,
+    };
+    let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
+    u128::from_str_radix(&digits, 16)
+        .map(u128::to_be_bytes)
+        .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error))
+}
+
 /// Returns the wall-clock time in Unix milliseconds. It can jump, so never use it for timeouts or leases.
 #[must_use]
 pub fn wall_ms() -> u64 {
@@ -159,4 +179,14 @@ pub fn long_version() -> &'static str {
 /// Locks `mutex` even if it is poisoned. A panic aborts a daemon, so that happens only in tests.
 pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::boot_id;
+
+    #[test]
+    fn boot_id_is_stable() {
+        assert_eq!(boot_id().unwrap(), boot_id().unwrap());
+    }
 }
