@@ -38,7 +38,7 @@ use shard::sys;
 use shard::to_control::ToControl;
 use shard::to_shard::ToShard;
 use shard::{Shard, StopOutcome};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -50,6 +50,8 @@ use tokio::sync::mpsc;
 const JOIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a clone tells metad that it is still running.
 const CLONE_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a host that lacks its address waits for the leader's verdict, which can take four seconds.
+const CLONE_CHECK_WAIT: Duration = Duration::from_secs(6);
 
 /// The space that is set aside for the small files in the state directory.
 const RESERVE_BYTES: u64 = 16 << 20;
@@ -85,10 +87,13 @@ pub fn run<C: StateMachine>(
     let ring = Ring::new().context("cannot set up io_uring")?;
     let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
     let _reserve = Reserve::keep(&config.state_dir, || RESERVE_BYTES).context("cannot start a thread")?;
-    // The listener for other nodes is bound first, because the registration includes its address.
-    let (data_listener, data_address) =
-        bind_port(&state, "data.addr", &config.data_address).context("cannot listen on data_address")?;
     let runtime = thread::runtime().context("cannot start the control thread")?;
+    // The listener for other nodes is bound first, because the registration includes its address.
+    let data_port = bind_port(&state, "data.addr", &config.data_address);
+    if data_port.is_err() {
+        ask_whether_clone(config, &mut state, &runtime)?;
+    }
+    let (data_listener, data_address) = data_port.context("cannot listen on data_address")?;
     let request = registration(config, &data_address);
     let hosts = Hosts::new(config, &request);
     let (identity, request, metad) = identify(config, &mut state, &runtime, request, &hosts)?;
@@ -342,6 +347,7 @@ fn registration(config: &Config, data_address: &Address) -> RegisterRequest {
         level_min: proto::compat::SUPPORTED.min.0.into(),
         level_max: proto::compat::SUPPORTED.max.0.into(),
         attempt: RegistrationAttempt::First.into(),
+        boot_id: boot_id().map(Vec::from).unwrap_or_default(),
         ..RegisterRequest::default()
     }
 }
@@ -400,6 +406,46 @@ fn identify(
     }
     request.process = state.process.0;
     Ok((identity, request, metad))
+}
+
+/// Asks the leader whether this host lacks `data_address` because it is a clone, and if so marks it and blocks.
+///
+/// The original may be silent by the time that someone corrects the address. The mark of this host's metad is no
+/// help, because the systemd unit hides metad's files from blockd.
+fn ask_whether_clone(
+    config: &Config,
+    state: &mut StateDir,
+    runtime: &tokio::runtime::Runtime,
+) -> anyhow::Result<()> {
+    let is_foreign =
+        || config.data_address.resolve().is_ok_and(|address| UdpSocket::bind((address.ip(), 0)).is_err());
+    let is_member = state.identity(config.node_id, config.cluster)?.is_some()
+        && state.dir.path().join(api::enroll::CREDENTIAL_FILE).exists();
+    if !is_member || !is_foreign() {
+        return Ok(());
+    }
+    // `identify` blocks a known clone until its reset, after which it must not be marked again.
+    let is_known = state.dir.read(CLONE_FILE)?.is_some();
+    let deadline = Instant::now() + CLONE_CHECK_WAIT;
+    let request = RegisterRequest {
+        attempt: RegistrationAttempt::Unbound.into(),
+        ..registration(config, &config.data_address)
+    };
+    let hosts = Hosts::new(config, &request);
+    let (_, request, metad) = identify(config, state, runtime, request, &hosts)?;
+    while !is_known && Instant::now() < deadline && is_foreign() {
+        match runtime.block_on(metad.register(&request)) {
+            Err(CallError::Refused { code: ErrorCode::HOST_IS_CLONE, message, .. }) => {
+                state.dir.write(CLONE_FILE, &message)?;
+                return wait_while_clone(state, runtime, &metad, &request);
+            }
+            Err(CallError::Unavailable | CallError::Refused { code: ErrorCode::NODE_RUNNING, .. }) => {
+                std::thread::sleep(Duration::from_millis(200));
+            }
+            _ => break,
+        }
+    }
+    Ok(())
 }
 
 /// Blocks while the state directory is marked as a clone, before any drive is mounted or any client is served.

@@ -231,6 +231,7 @@ impl Service {
     }
 
     /// Decides, as of the latest event, whether a blockd process may register. Only the leader's answer counts.
+    /// `metad_boot_id` is the boot id that the metad of the node's host has just reported, if any.
     ///
     /// # Errors
     ///
@@ -239,8 +240,9 @@ impl Service {
         &mut self,
         state: &MetaState,
         request: &RegisterRequest,
+        metad_boot_id: Option<[u8; 16]>,
     ) -> Result<(), AdminRefusal> {
-        self.core.admit_process(state, request)
+        self.core.admit_process(state, request, metad_boot_id)
     }
 
     /// Records that this metad's disk and links worked at `at`. Once that has been reported, a node's silence counts

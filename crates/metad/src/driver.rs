@@ -157,12 +157,16 @@ impl Driver {
     pub async fn admit_process(
         &self,
         request: api::v1::RegisterRequest,
+        metad_boot_id: Option<[u8; 16]>,
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
         send(&self.calls, move |task| {
             // The service learns the time only from events.
             task.event(ServiceEvent::Wake);
-            let verdict = task.service.admit_process(&task.state, &request).map(|()| AdminResponse::Done);
+            let verdict = task
+                .service
+                .admit_process(&task.state, &request, metad_boot_id)
+                .map(|()| AdminResponse::Done);
             let _ = done.send(task.service.is_leader().then_some(verdict));
         });
         wait.await.map_err(|_| ShuttingDown)

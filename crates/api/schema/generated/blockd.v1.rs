@@ -432,6 +432,9 @@ pub struct MetadInfo {
     /// A random number that changes with every start. It tells a metad from a clone of its host.
     #[prost(uint32, tag = "530")]
     pub process: u32,
+    /// The boot id of the host's kernel, 16 bytes. Empty if it is unknown.
+    #[prost(bytes = "vec", tag = "531")]
+    pub boot_id: ::prost::alloc::vec::Vec<u8>,
     /// The state of its key file, for callers that may list keys. `name` is empty.
     #[prost(message, optional, tag = "195")]
     pub keys: ::core::option::Option<MetadKeys>,
@@ -14437,6 +14440,9 @@ pub struct RegisterRequest {
     /// Whether another node is connected to this process.
     #[prost(bool, tag = "531")]
     pub has_peers: bool,
+    /// The boot id of the host's kernel, 16 bytes.
+    #[prost(bytes = "vec", tag = "532")]
+    pub boot_id: ::prost::alloc::vec::Vec<u8>,
 }
 impl ::prost::Name for RegisterRequest {
     const NAME: &'static str = "RegisterRequest";
@@ -14662,6 +14668,8 @@ pub enum RegistrationAttempt {
     Deferred = 2,
     /// The state directory is marked as a clone. The request only keeps the health warning alive.
     Clone = 3,
+    /// The host lacks the configured address. The process only asks whether it is a clone, and is never accepted.
+    Unbound = 4,
 }
 impl RegistrationAttempt {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -14674,6 +14682,7 @@ impl RegistrationAttempt {
             Self::First => "REGISTRATION_ATTEMPT_FIRST",
             Self::Deferred => "REGISTRATION_ATTEMPT_DEFERRED",
             Self::Clone => "REGISTRATION_ATTEMPT_CLONE",
+            Self::Unbound => "REGISTRATION_ATTEMPT_UNBOUND",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -14683,6 +14692,7 @@ impl RegistrationAttempt {
             "REGISTRATION_ATTEMPT_FIRST" => Some(Self::First),
             "REGISTRATION_ATTEMPT_DEFERRED" => Some(Self::Deferred),
             "REGISTRATION_ATTEMPT_CLONE" => Some(Self::Clone),
+            "REGISTRATION_ATTEMPT_UNBOUND" => Some(Self::Unbound),
             _ => None,
         }
     }

@@ -41,6 +41,8 @@ const READ_LOG: Privilege = Privilege { callers: Callers::CLUSTER_ADMINS, action
 
 /// How long to wait for a prospective member to report its identity.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a registration waits for the metad of its host. blockd abandons the call after two seconds.
+const BOOT_ID_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long to wait for the other members to accept new addresses.
 const READDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a new member to catch up with the log.
@@ -215,7 +217,8 @@ impl Members {
         let log = with_log.then(platform::logging::recent).unwrap_or_default();
         let keys =
             schema::calls::allow(&crate::access::gate::principal(), "ListKeys").then(|| self.keys.describe());
-        MetadInfo { log, keys, authorities_pem: self.authorities_pem(), ..self.show() }
+        let boot_id = platform::boot_id().map(Vec::from).unwrap_or_default();
+        MetadInfo { log, keys, boot_id, authorities_pem: self.authorities_pem(), ..self.show() }
     }
 
     pub fn authorities_pem(&self) -> String {
@@ -275,6 +278,18 @@ impl Members {
             }
         }
         quorum::needed(|peer| is_on(peer, name, address), voter_sets(&metrics), &peers)
+    }
+
+    /// Returns the boot id that the metad of the host `name` reports, if there is one and it responds.
+    pub async fn boot_id_of(&self, name: &str) -> Option<[u8; 16]> {
+        let roster = self.driver.roster();
+        let (id, metad) = roster.access.metads().iter().find(|(_, metad)| metad.name == name)?;
+        if *id == self.id {
+            return platform::boot_id().ok();
+        }
+        let info =
+            tokio::time::timeout(BOOT_ID_TIMEOUT, self.verify(*id, &metad.address)).await.ok()?.ok()?;
+        info.boot_id[..].try_into().ok()
     }
 
     /// Like [`Members::contact`] for all metads, including the standbys, which can become voters at any time.

@@ -145,10 +145,29 @@ impl NodeRpc {
         }
     }
 
+    /// Asks the metad of the node's host for its boot id, if a new process lacks the node's address. An ordinary
+    /// restart does not wait for that.
+    async fn metad_boot_id(
+        &self,
+        node: NodeId,
+        request: &RegisterRequest,
+    ) -> Result<Option<[u8; 16]>, Status> {
+        use v1::RegistrationAttempt as Attempt;
+        let known = self.driver.read(move |state| state.nodes().get(&node).cloned()).await?;
+        let Some(row) = known else { return Ok(None) };
+        let is_suspect = match request.attempt() {
+            Attempt::First | Attempt::Deferred => row.address != request.data_address,
+            Attempt::Unbound => true,
+            Attempt::Unspecified | Attempt::Clone => false,
+        };
+        Ok(if is_suspect { self.members.boot_id_of(&row.name).await } else { None })
+    }
+
     /// Updates the address of a node. A node that a restored state lacks is added back under its old id.
     async fn register_node(&self, request: &RegisterRequest) -> Result<NodeId, Status> {
         let node = self.sender(Claim::Node(NodeId(request.node))).await?;
-        outcome(&self.leadership, self.driver.admit_process(request.clone()).await?)?;
+        let metad_boot_id = self.metad_boot_id(node, request).await?;
+        outcome(&self.leadership, self.driver.admit_process(request.clone(), metad_boot_id).await?)?;
         let identity = PublicKeyId(gate::peer()?.key);
         let zone = request.zone.clone();
         let address = request.data_address.clone();

@@ -2,7 +2,8 @@
 //!
 //! A clone of a host has the node's key, and can have any process number. But the lock on the state directory allows
 //! only one process at a time, so two that overlap run on different hosts. A new process therefore waits while the
-//! previous one shows signs of life, and is a clone if the heartbeats continue.
+//! previous one shows signs of life, and is a clone if the heartbeats continue. It is also a clone if the host's
+//! metad runs under another kernel, which shows that the original lives even while its blockd is stopped.
 //!
 //! Nothing here is replicated. A process says in each request how it was answered before, and a clone records the
 //! verdict in its state directory. See `docs/decisions/0109-clones-and-addresses.md`.
@@ -56,12 +57,17 @@ impl Core {
         &mut self,
         state: &MetaState,
         request: &RegisterRequest,
+        metad_boot_id: Option<[u8; 16]>,
     ) -> Result<(), AdminRefusal> {
         let id = NodeId(request.node);
         let attempt = request.attempt();
         let Some(node) = state.nodes().get(&id) else {
             // Restored metadata may lack the node, and must not learn it from a clone.
-            return if attempt == RegistrationAttempt::Clone { Err(cloned(&request.name)) } else { Ok(()) };
+            return match attempt {
+                RegistrationAttempt::Clone => Err(cloned(&request.name)),
+                RegistrationAttempt::Unbound => Err(deferred(&request.name, &request.data_address)),
+                _ => Ok(()),
+            };
         };
         if attempt == RegistrationAttempt::Unspecified {
             return Ok(());
@@ -79,8 +85,13 @@ impl Core {
         contender.last_request = now;
         // Heartbeats that were queued during a stall of this leader prove nothing.
         let proof_at = contender.first_request.max(self.since) + OVERLAP;
-        contender.is_clone =
-            attempt == RegistrationAttempt::Clone || heard_at.is_some_and(|at| at >= proof_at);
+        // A new state directory has process number 0, and is no copy.
+        let is_elsewhere = request.process > 0
+            && !request.boot_id.is_empty()
+            && metad_boot_id.is_some_and(|boot_id| boot_id[..] != request.boot_id[..]);
+        contender.is_clone = attempt == RegistrationAttempt::Clone
+            || is_elsewhere
+            || heard_at.is_some_and(|at| at >= proof_at);
         if contender.is_clone {
             return Err(cloned(&node.name));
         }
@@ -101,12 +112,8 @@ impl Core {
         let has_rival = self.succession.admitted.get(&id).is_some_and(|(at, address)| {
             *address != request.data_address && now.since(*at) < state.settings().node_dead()
         });
-        if must_wait || has_rival {
-            let message = format!("Node {} may still be running at {}", node.name, node.address);
-            return Err(Failure::new(ErrorCode::NODE_RUNNING, message)
-                .cause("a new process takes a node's place only when the previous one is silent")
-                .fix("wait a few seconds; if this host is a clone, switch it off")
-                .into());
+        if must_wait || has_rival || attempt == RegistrationAttempt::Unbound {
+            return Err(deferred(&node.name, &node.address));
         }
         self.succession.contenders.remove(&key);
         // With an equal number, the previous process could return and act as the node too.
@@ -136,9 +143,12 @@ impl Core {
 
     /// Adds a warning for each node of which a clone is running.
     pub(crate) fn clone_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        let mut clones = BTreeMap::<NodeId, BTreeSet<&String>>::new();
+        let mut clones = BTreeMap::<NodeId, BTreeSet<&str>>::new();
         for ((node, address, _), contender) in &self.succession.contenders {
             if contender.is_clone && self.now.since(contender.last_request) < FORGET_AFTER {
+                // The original's address would lead the administrator to reset the wrong host.
+                let is_copied = state.nodes().get(node).is_some_and(|row| row.address == *address);
+                let address = if is_copied { "an unknown address" } else { address.as_str() };
                 clones.entry(*node).or_default().insert(address);
             }
         }
@@ -157,6 +167,13 @@ impl Core {
             });
         }
     }
+}
+
+fn deferred(name: &str, address: &str) -> AdminRefusal {
+    Failure::new(ErrorCode::NODE_RUNNING, format!("Node {name} may still be running at {address}"))
+        .cause("a new process takes a node's place only when the previous one is silent")
+        .fix("wait a few seconds; if this host is a clone, switch it off")
+        .into()
 }
 
 fn cloned(name: &str) -> AdminRefusal {

@@ -375,6 +375,34 @@ fn a_clone_of_a_host_never_takes_its_place_and_joins_after_a_reset() -> Result<(
 }
 
 #[test]
+#[ignore = "waits for several timeouts"]
+fn a_clone_is_refused_without_a_usable_address_or_while_only_the_originals_metad_runs() -> Result<()> {
+    let hosts = Hosts::new(31)?;
+    hosts.init(&format!("--address {}", hosts.ip(1)))?;
+    (2..=3).try_for_each(|host| hosts.join(host, "").map(drop))?;
+    (1..=3).try_for_each(|host| hosts.add_drive(host))?;
+    hosts.wait_for(1, &[], "h1 h2 h3")?;
+    hosts.systemctl(3, "stop blockd.service")?;
+
+    for (clone, ip) in [(4, "203.0.113.77".to_owned()), (5, hosts.ip(5))] {
+        hosts.command(clone, &format!("cp -a --sparse=always h3 h{clone}")).run()?;
+        std::fs::remove_file(hosts.path(clone, "metad.pid"))?;
+        for file in ["etc/blockd/metad.toml", "etc/blockd/blockd.toml", "var/lib/blockd/drives"] {
+            let text = std::fs::read_to_string(hosts.path(clone, file))?;
+            let text = text.replace(&hosts.ip(3), &ip).replace("/h3/", &format!("/h{clone}/"));
+            std::fs::write(hosts.path(clone, file), text)?;
+        }
+        let mut start = hosts.command(clone, "systemctl start metad.service blockd.service");
+        start.env("BLOCKD_TEST_BOOT_ID", "ab".repeat(16)).run()?;
+        let is_marked = |daemon: &str| hosts.path(clone, &format!("var/lib/{daemon}/clone")).exists();
+        e2e::wait_until("the refusal of both daemons", 60, || Ok(is_marked("metad") && is_marked("blockd")))?;
+        hosts.install(clone, "node reset")?.success()?;
+    }
+    hosts.systemctl(3, "start blockd.service")?;
+    hosts.wait_for(1, &[], "h1 h2 h3")
+}
+
+#[test]
 #[ignore = "replaces three hosts"]
 fn clients_follow_the_replacement_of_all_hosts_or_are_named_in_time() -> Result<()> {
     let hosts = Hosts::new(8)?;

@@ -24,7 +24,7 @@ fn request(address: &str, attempt: Attempt) -> RegisterRequest {
 
 fn admit(fleet: &mut Fleet, request: RegisterRequest) -> Result<(), ErrorCode> {
     fleet.event(ServiceEvent::Wake);
-    fleet.service.admit_process(&fleet.state, &request).map_err(|refusal| refusal.code())
+    fleet.service.admit_process(&fleet.state, &request, None).map_err(|refusal| refusal.code())
 }
 
 fn warns(fleet: &mut Fleet) -> bool {
@@ -102,4 +102,32 @@ fn a_node_that_only_its_peers_reach_keeps_its_place() {
     assert_eq!(admit(&mut fleet, request(NEW, Attempt::First)), WAIT);
     let same_host = RegisterRequest { has_peers: true, ..request(NEW, Attempt::Deferred) };
     assert_eq!(admit(&mut fleet, same_host), Ok(()));
+}
+
+#[test]
+fn a_process_without_its_address_is_never_admitted_but_learns_that_it_is_a_clone() {
+    let mut fleet = Fleet::new(3);
+    assert_eq!(admit(&mut fleet, request(OLD, Attempt::Unbound)), WAIT);
+    fleet.run(Span::secs(5));
+    assert_eq!(admit(&mut fleet, request(OLD, Attempt::Unbound)), CLONE);
+    let mut checks = Vec::new();
+    fleet.service.core.clone_checks(&fleet.state, &mut checks);
+    assert!(!checks[0].text.contains(OLD), "the warning must not point at the original");
+
+    fleet.kill_until_down(3, 5);
+    for node in [3, 99] {
+        assert_eq!(admit(&mut fleet, RegisterRequest { node, ..request(OLD, Attempt::Unbound) }), WAIT);
+    }
+}
+
+#[test]
+fn a_host_whose_metad_runs_keeps_its_place_while_its_blockd_is_stopped() {
+    let mut fleet = Fleet::new(3);
+    fleet.kill_until_down(3, 5);
+    fleet.run(Span::secs(5));
+    for (boot, expected) in [(2, CLONE), (1, Ok(()))] {
+        let moved = RegisterRequest { boot_id: vec![boot; 16], ..request(NEW, Attempt::First) };
+        let verdict = fleet.service.admit_process(&fleet.state, &moved, Some([1; 16]));
+        assert_eq!(verdict.map_err(|refusal| refusal.code()), expected);
+    }
 }
