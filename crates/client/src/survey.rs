@@ -71,10 +71,10 @@ impl Survey {
         if reachable.is_empty() || self.has_majority() {
             return None;
         }
-        let name = |member: &MetadMember| format!("metad {} at {}", member.id, member.address);
-        let explain = |member: &MetadMember| format!("{} ({})", name(member), self.state_at(&member.address));
+        let explain =
+            |member: &MetadMember| format!("{} ({})", member.label(), self.state_at(&member.address));
         Some(ControlError::NoQuorum {
-            reachable: reachable.into_iter().map(name).collect(),
+            reachable: reachable.into_iter().map(MetadMember::label).collect(),
             unreachable: unreachable.into_iter().map(explain).collect(),
             outcome_unknown,
         })
@@ -87,7 +87,7 @@ impl Survey {
     /// Describes the state of the metads, for a request that has timed out without a verdict.
     pub(crate) fn describe(&self) -> String {
         if let Some(slow) = self.0.values().flatten().find(|info| info.disk_delay_ms > 0) {
-            return format!("the system disk of metad {} at {} is slow or hangs", slow.id, slow.address);
+            return format!("the system disk of {} is slow or hangs", slow.label());
         }
         if self.has_majority() {
             return "a majority of the metads responds, but no leader does; they may be unable to reach each \
@@ -116,7 +116,7 @@ mod tests {
 
     /// Returns a survey of three metads. `up` are members, `wiped` have no state, and the rest are down.
     fn survey(up: &[u64], wiped: &[u64]) -> Survey {
-        let member = |id| MetadMember { id, address: format!("m{id}:1"), voter: true, matched: None };
+        let member = |id| MetadMember { id, address: format!("m{id}:1"), voter: true, ..Default::default() };
         let response = |id| {
             let members = (1..=3).filter(|_| up.contains(&id)).map(member).collect();
             let responds = up.contains(&id) || wiped.contains(&id);

@@ -464,6 +464,9 @@ pub struct MetadMember {
     /// Highest log index known to be replicated to this member. Only the leader sets it.
     #[prost(uint64, optional, tag = "4")]
     pub matched: ::core::option::Option<u64>,
+    /// The name of its host. Only a metad's description of the group has it.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
 }
 impl ::prost::Name for MetadMember {
     const NAME: &'static str = "MetadMember";

@@ -75,3 +75,27 @@ impl ProblemSubject {
         Self { repository: Some(name.into()), ..Self::default() }
     }
 }
+
+impl crate::v1::MetadMember {
+    /// Names this metad in a message, as in `metad 2 on pve2 at 10.0.0.2:7400`.
+    #[must_use]
+    pub fn label(&self) -> String {
+        let Self { id, name, address, .. } = self;
+        if name.is_empty() {
+            format!("metad {id} at {address}")
+        } else {
+            format!("metad {id} on {name} at {address}")
+        }
+    }
+}
+
+impl crate::v1::MetadInfo {
+    /// Names this metad in a message, with its host if it is a member of the group.
+    #[must_use]
+    pub fn label(&self) -> String {
+        match self.members.iter().find(|member| member.id == self.id) {
+            Some(member) => member.label(),
+            None => format!("metad {} at {}", self.id, self.address),
+        }
+    }
+}

@@ -116,7 +116,7 @@ impl Upstream {
 
     /// Returns the voters as the leader last reported them.
     pub fn voters(&self) -> Vec<MetadMember> {
-        let member = |(id, address)| MetadMember { id, address, voter: true, matched: None };
+        let member = |(id, address)| MetadMember { id, address, voter: true, ..Default::default() };
         locked(&self.known).voters.clone().into_iter().map(member).collect()
     }
 

@@ -103,6 +103,7 @@ pub fn members_in(metrics: &Metrics) -> Vec<api::v1::MetadMember> {
         address: node.addr.clone(),
         voter: metrics.membership_config.voter_ids().any(|voter| voter == *id),
         matched: matched(id),
+        name: String::new(),
     });
     members.collect()
 }

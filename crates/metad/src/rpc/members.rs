@@ -187,6 +187,8 @@ impl Members {
         let membership = metrics.membership_config.membership();
         let leader = metrics.current_leader.unwrap_or(0);
         let disk_delay_ms = self.transport.disk.delay_ms();
+        let named =
+            |member: MetadMember| MetadMember { name: self.host_of(member.id).unwrap_or_default(), ..member };
         MetadInfo {
             id: self.id,
             address: self.address.clone(),
@@ -199,7 +201,7 @@ impl Members {
             applied: metrics.last_applied.map_or(0, |l| l.index),
             snapshot: metrics.snapshot.map_or(0, |l| l.index),
             disk_delay_ms: if disk_delay_ms >= SLOW_MS { disk_delay_ms } else { 0 },
-            members: members_in(&metrics),
+            members: members_in(&metrics).into_iter().map(named).collect(),
             version: crate::VERSION.into(),
             level_min: SUPPORTED.min.0.into(),
             level_max: SUPPORTED.max.0.into(),
@@ -227,8 +229,16 @@ impl Members {
 
     /// Returns the name of this host in the cluster, as far as it is known here.
     pub fn host_name(&self) -> String {
-        let enrolled = self.driver.roster().access.metads().get(&self.id).map(|metad| metad.name.clone());
-        enrolled.or_else(platform::host_name).unwrap_or_default()
+        self.host_of(self.id).or_else(platform::host_name).unwrap_or_default()
+    }
+
+    fn host_of(&self, id: MetadId) -> Option<String> {
+        self.driver.roster().access.metads().get(&id).map(|metad| metad.name.clone())
+    }
+
+    /// Names a metad in a message, as in `metad 2 on pve2`.
+    fn label(&self, id: MetadId) -> String {
+        self.host_of(id).map_or_else(|| format!("metad {id}"), |host| format!("metad {id} on {host}"))
     }
 
     /// Returns whether this metad is a voter. The state of any other metad may be arbitrarily old.
@@ -248,7 +258,7 @@ impl Members {
             } else {
                 self.transport.state_dirs.of_peer(*id)
             };
-            let check = space.and_then(|space| cluster::state_dir_check(&format!("metad {id}"), space));
+            let check = space.and_then(|space| cluster::state_dir_check(&self.label(*id), space));
             checks.extend(check.map(|check| check.about(v1::ProblemSubject::of_metad(*id))));
         }
         checks.extend(self.keys.health());
@@ -357,7 +367,17 @@ impl Members {
             let fault = self
                 .transport
                 .assess(metrics, |fitness, own| fitness.fault(own, *id, unresponsive.is_some()));
-            (*id, Peer { id: *id, address: node.addr.clone(), lag, unresponsive, fault })
+            (
+                *id,
+                Peer {
+                    id: *id,
+                    label: self.label(*id),
+                    address: node.addr.clone(),
+                    lag,
+                    unresponsive,
+                    fault,
+                },
+            )
         };
         metrics.membership_config.membership().nodes().map(peer).collect()
     }
@@ -535,7 +555,7 @@ impl Members {
         let channel =
             self.transport.channel(address, None).map_err(|e| Status::invalid_argument(e.to_string()))?;
         let unreachable = |e: Status| {
-            let text = format!("metad {id} is not responding at {address}");
+            let text = format!("{} is not responding at {address}", self.label(id));
             refuse(
                 ErrorCode::NEW_METAD_UNREACHABLE,
                 [&text, &api::error::root_cause(&e), "start that metad and check its log"],
@@ -593,9 +613,9 @@ impl Members {
             ));
         }
         if let Some(missing) = quorum::missing_without(id, &voters, &self.peers(&metrics)) {
-            let ids: Vec<String> = missing.iter().map(ToString::to_string).collect();
+            let labels: Vec<String> = missing.iter().map(|other| self.label(*other)).collect();
             let text = format!("cannot remove metad {id}: the remaining metads would have no quorum");
-            let cause = format!("no response from metad {}", ids.join(" and "));
+            let cause = format!("no response from {}", labels.join(" and "));
             let fix = "start the unresponsive metad, or remove it first if it is permanently lost";
             return Err(refuse(ErrorCode::WOULD_LOSE_QUORUM, [&text, &cause, fix]));
         }

@@ -17,6 +17,8 @@ const LAG_MAX: u64 = 1_000;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     pub id: MetadId,
+    /// Its name in messages, such as `metad 2 on pve2`.
+    pub label: String,
     pub address: String,
     /// Number of log entries that it is known to lack.
     pub lag: u64,
@@ -31,11 +33,11 @@ impl Peer {
         self.unresponsive.is_none() && self.lag <= LAG_MAX && !matches!(self.fault, Some(Fault::Links(_)))
     }
 
-    fn describe(&self, fault: &Fault) -> v1::HealthCheck {
-        let Peer { id, address, .. } = self;
+    fn describe(&self, fault: &Fault, peers: &BTreeMap<MetadId, Peer>) -> v1::HealthCheck {
+        let Peer { label, address, .. } = self;
         match fault {
             Fault::Disk { delay_ms } => {
-                let text = format!("The system disk of metad {id} at {address} is slow or hangs");
+                let text = format!("The system disk of {label} at {address} is slow or hangs");
                 let action =
                     "check that disk, its load and the kernel log; metad catches up when the disk recovers";
                 let details = format!("a write to its state_dir has taken {delay_ms} ms");
@@ -45,9 +47,11 @@ impl Peer {
                 }
             }
             Fault::Links(others) => {
-                let others =
-                    Vec::from_iter(others.iter().map(|other| format!("metad {other}"))).join(" and ");
-                let text = format!("metad {id} at {address} cannot exchange log entries with {others}");
+                let name = |id: &MetadId| {
+                    peers.get(id).map_or_else(|| format!("metad {id}"), |peer| peer.label.clone())
+                };
+                let others = Vec::from_iter(others.iter().map(name)).join(" and ");
+                let text = format!("{label} at {address} cannot exchange log entries with {others}");
                 let action = "check the MTU, the firewalls and the latency between them, in both directions";
                 v1::HealthCheck::warning(health_codes::METAD_NOT_REPLICATING, text, action)
             }
@@ -55,11 +59,11 @@ impl Peer {
     }
 
     /// Returns the failed health check for this metad, if any.
-    fn check(&self, wall_ms: u64) -> Option<v1::HealthCheck> {
-        let Peer { id, address, lag, .. } = self;
+    fn check(&self, peers: &BTreeMap<MetadId, Peer>, wall_ms: u64) -> Option<v1::HealthCheck> {
+        let Peer { id, label, address, lag, .. } = self;
         let subject = v1::ProblemSubject::of_metad(*id);
         if let Some(fault) = &self.fault {
-            return Some(self.describe(fault).about(subject));
+            return Some(self.describe(fault, peers).about(subject));
         }
         match self.unresponsive {
             Some(duration) => {
@@ -70,12 +74,12 @@ impl Peer {
                      is permanently lost, run blockctl cluster remove-metad {id}, and a standby or the next host to \
                      join takes its place"
                 );
-                let text = format!("metad {id} at {address} is not responding");
+                let text = format!("{label} at {address} is not responding");
                 let check = v1::HealthCheck::warning(health_codes::METAD_DOWN, text, action).about(subject);
                 Some(v1::HealthCheck { since_ms: Some(wall_ms.saturating_sub(ms)), ..check })
             }
             None if *lag > LAG_MAX => {
-                let text = format!("metad {id} at {address} is {lag} log entries behind");
+                let text = format!("{label} at {address} is {lag} log entries behind");
                 let action = "it is catching up automatically";
                 Some(v1::HealthCheck::warning(health_codes::METAD_BEHIND, text, action).about(subject))
             }
@@ -95,7 +99,7 @@ pub fn assess(
 ) -> (Vec<v1::HealthCheck>, bool) {
     let voters: BTreeSet<MetadId> = configs.iter().flatten().copied().collect();
     let mut checks: Vec<v1::HealthCheck> =
-        voters.iter().filter_map(|id| peers.get(id)).filter_map(|p| p.check(wall_ms)).collect();
+        voters.iter().filter_map(|id| peers.get(id)).filter_map(|p| p.check(peers, wall_ms)).collect();
     if voters.len() < MIN_FAULT_TOLERANT {
         let n = voters.len();
         let text = format!(
@@ -161,6 +165,7 @@ mod tests {
         let peer = |id| Peer {
             id,
             address: format!("m{id}:1"),
+            label: format!("metad {id} on h{id}"),
             lag: 0,
             fault: None,
             unresponsive: unresponsive.contains(&id).then_some(Duration::from_secs(4)),
@@ -188,7 +193,17 @@ mod tests {
         let (checks, survives) = assess(&voters, &all, 9_000);
         assert_eq!((codes(&checks), survives), (vec!["METAD_DOWN"], false));
         assert_eq!(checks[0].since_ms, Some(5_000));
-        assert_eq!(checks[0].text, "metad 2 at m2:1 is not responding");
+        assert_eq!(checks[0].text, "metad 2 on h2 at m2:1 is not responding");
+    }
+
+    #[test]
+    fn faults_name_the_hosts() {
+        let (voters, mut all) = peers(3, &[]);
+        all.get_mut(&1).unwrap().fault = Some(Fault::Disk { delay_ms: 9000 });
+        all.get_mut(&2).unwrap().fault = Some(Fault::Links([3].into()));
+        let (checks, _) = assess(&voters, &all, 0);
+        assert_eq!(checks[0].text, "The system disk of metad 1 on h1 at m1:1 is slow or hangs");
+        assert_eq!(checks[1].text, "metad 2 on h2 at m2:1 cannot exchange log entries with metad 3 on h3");
     }
 
     #[test]

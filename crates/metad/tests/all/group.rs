@@ -142,7 +142,7 @@ impl TestMetad {
         member.control().call(promote(self.id), Rpc::add_metad).await.unwrap();
     }
     fn member(&self) -> MetadMember {
-        MetadMember { id: self.id, address: self.address.clone(), voter: true, matched: None }
+        MetadMember { id: self.id, address: self.address.clone(), voter: true, ..Default::default() }
     }
     fn is_leader(&self) -> bool {
         self.raft().metrics().borrow().current_leader == Some(self.id)

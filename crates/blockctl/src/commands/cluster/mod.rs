@@ -141,7 +141,7 @@ async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<
     // The usual endpoints may all be outdated.
     let control = context.control()?.with_timeout(SET_ADDRESS_TIMEOUT);
     control.prefer(metads.iter().map(|(_, address)| address.clone()));
-    let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
+    let member = |(id, address)| v1::MetadMember { id, address, voter: true, ..Default::default() };
     let request = v1::SetMetadAddressesRequest { members: metads.into_iter().map(member).collect() };
     let change = Change::new(control, &format!("move {}", list(&moves)), context.dry_run);
     change.send(request, Rpc::set_metad_addresses).await?;

@@ -69,7 +69,12 @@ fn doctor_names_a_dead_node_a_lost_quorum_and_an_expiring_certificate() -> Resul
     follow_advice(&cluster, &report, "")?;
 
     cluster.kill("m1 m3")?;
-    let report = expect(&cluster, "", "METAD_NO_QUORUM", &["1 of 3 reachable", "metad 1 at", "metad 3 at"])?;
+    let report = expect(
+        &cluster,
+        "",
+        "METAD_NO_QUORUM",
+        &["1 of 3 reachable", "metad 1 on m1 at", "metad 3 on m3 at"],
+    )?;
     eventually(TIMEOUT_SECS, || check_bundle_without_quorum(&cluster))?;
     follow_advice(&cluster, &report, "")?;
 

@@ -78,7 +78,7 @@ fn status_names_a_lost_host_and_announces_no_resync() -> Result<()> {
 fn status_names_a_lost_quorum() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.kill("m1 m3")?;
-    let status = expect(&cluster, "lost their quorum", &["metad 1 at", "metad 3 at"])?;
+    let status = expect(&cluster, "lost their quorum", &["metad 1 on m1 at", "metad 3 on m3 at"])?;
     ensure!(cluster.ctl("status").is_err(), "scripts must see a failure");
     follow_advice(&cluster, &status, "")?;
     expect_healthy(&cluster)?;

@@ -190,7 +190,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     cluster.kill("m1 m3")?;
     let error = cluster.refused("volume list", "E1984")?;
     let reachable =
-        format!("cause: reachable: metad 2 at {}; unreachable: metad 1", address(&cluster, "m2")?);
+        format!("cause: reachable: metad 2 on m2 at {}; unreachable: metad 1", address(&cluster, "m2")?);
     error.mentions(&["1 of 3 reachable", &reachable, "refused"])?;
     cluster.destroy()
 }

@@ -84,8 +84,9 @@ fn blaming_a_sound_host_part_or_link_is_wrong() {
         ("DRIVE_SLOW/3fa8: Drive 3fa8 on node n2 is slow", true),
         ("NODE_DOWN/n2: Node n2 is down", false),
         ("NODE_DOWN/n3: Node n3 is down", true),
-        ("METAD_DOWN/metad 8: metad 8 is not responding", false),
-        ("METAD_DOWN/metad 7: metad 7 is not responding", true),
+        ("METAD_DOWN/metad 8: metad 8 on n2 is not responding", false),
+        ("METAD_DOWN/metad 7: metad 7 on n1 is not responding", true),
+        ("METAD_NOT_REPLICATING/metad 8: metad 8 on n2 cannot reach metad 7 on n1", false),
         ("NODE_PROBLEM/n2: Node n2 reports: a write to its system disk has hung", true),
         ("VOLUME_DEGRADED: 2 volumes degraded", false),
     ] {

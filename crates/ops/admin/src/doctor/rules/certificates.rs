@@ -83,7 +83,10 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
     });
     for (id, address, expires_ms) in asked.chain(reported) {
         let name = evidence.metad_name(*id);
-        let subject = format!("The certificate of metad {id} at {address}");
+        let subject = match evidence.metads.get(id) {
+            Some(metad) if !evidence.has_leader() => format!("The certificate of {}", metad.info.label()),
+            _ => format!("The certificate of metad {id} on {name} at {address}"),
+        };
         let severity = if expires_ms <= evidence.now_ms { Grade::Error } else { Grade::Warning };
         report.findings.extend(expiring(evidence, &subject, expires_ms, lead_ms).map(|finding| {
             finding

@@ -89,9 +89,9 @@ fn without_leader(evidence: &Evidence, error: &Failure, up: usize, down: &[&Meta
     if up > down.len() {
         let summary =
             format!("The metads have no leader that responds, although {up} of {all} are reachable");
-        let states = evidence.metads.iter().map(|(id, metad)| match metad.info.disk_delay_ms {
-            0 => format!("metad {id} is {}", metad.info.role()),
-            _ => format!("the system disk of metad {id} is slow or hangs"),
+        let states = evidence.metads.values().map(|metad| match metad.info.disk_delay_ms {
+            0 => format!("{} is {}", metad.info.label(), metad.info.role()),
+            _ => format!("the system disk of {} is slow or hangs", metad.info.label()),
         });
         return Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
             .cause(list(&Vec::from_iter(states)))
@@ -101,8 +101,8 @@ fn without_leader(evidence: &Evidence, error: &Failure, up: usize, down: &[&Meta
     let summary =
         format!("The metads have lost their quorum: {up} of {all} reachable, {} needed", all / 2 + 1);
     let state = |metad: &&MetadMember| match reason(evidence, metad) {
-        reason if is_refused(reason) => format!("metad {} at {} is not running", metad.id, metad.address),
-        reason => format!("metad {} at {} is unreachable ({reason})", metad.id, metad.address),
+        reason if is_refused(reason) => format!("{} is not running", metad.label()),
+        reason => format!("{} is unreachable ({reason})", metad.label()),
     };
     let finding = Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
         .cause(down.iter().map(state).collect::<Vec<_>>().join("; "))

@@ -14,7 +14,13 @@ const REFUSED: &str = "Connection refused (os error 111)";
 fn healthy() -> Evidence {
     let ids = || 1..=4_u32;
     let expires_ms = NOW_MS + 300 * DAY_MS;
-    let member = |id| MetadMember { id, address: format!("10.0.0.{id}:7400"), voter: true, matched: None };
+    let member = |id| MetadMember {
+        id,
+        address: format!("10.0.0.{id}:7400"),
+        voter: true,
+        matched: None,
+        name: format!("h{id}"),
+    };
     let info = |id| MetadInfo {
         id,
         address: member(id).address,
@@ -228,7 +234,7 @@ fn a_lost_quorum_names_the_missing_metads_unless_the_own_certificate_has_expired
     let verdict = evidence.verdict();
     assert_eq!(
         verdict.cause,
-        "metad 2 at 10.0.0.2:7400 is unreachable (no response); metad 3 at 10.0.0.3:7400 is not running"
+        "metad 2 on h2 at 10.0.0.2:7400 is unreachable (no response); metad 3 on h3 at 10.0.0.3:7400 is not running"
     );
     assert_eq!(next(&verdict), (Some("10.0.0.3"), "systemctl start metad"));
     assert!(
@@ -452,7 +458,7 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
     evidence.tokens[0].role = "admin:lab".into();
     assert!(evidence.verdict().next_command.contains(" --role admin --project lab "));
     evidence.metads.get_mut(&2).unwrap().info.certificate_expires_ms = NOW_MS + DAY_MS;
-    assert_eq!(evidence.verdict().summary, "The certificate of metad 2 at 10.0.0.2:7400 expires in 1d");
+    assert_eq!(evidence.verdict().summary, "The certificate of metad 2 on h2 at 10.0.0.2:7400 expires in 1d");
 }
 
 #[test]
