@@ -8,7 +8,7 @@ use crate::core::membership::reports::Availability;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::bugs::Bug;
-use proto::control::{MetaRefusal, MetaResponse};
+use proto::control::{MetaRefusal, MetaResponse, SessionState};
 use proto::text::{abbreviate, count as counted};
 use proto::{BranchId, DriveId, Epoch, NodeId, ReplicaLocation, Span};
 use schema::v1::{Health, HealthCheck, ProblemSubject};
@@ -29,7 +29,7 @@ enum Outlook {
     SurvivorsDiffer,
     /// The same, because too few replicas of some chunk are left.
     TooFewSurvivors,
-    /// The same, because a survivor is in doubt after a failure of its drive. Going on would fence guests that still run.
+    /// The same, because a survivor is in doubt after a failure of its drive, and going on might fence a guest.
     SurvivorRetried,
     Waiting,
     /// A session can recover the branch.
@@ -39,6 +39,8 @@ enum Outlook {
 /// The state of a branch in which all reachable in-sync replicas of some chunk are in doubt.
 pub(crate) struct Doubt {
     outlook: Outlook,
+    /// The drive of a survivor has failed since its host booted.
+    has_retried: bool,
     /// The nodes on which such a chunk has an in-sync replica that is marked down.
     absent: BTreeSet<NodeId>,
     /// The uptime at which the wait began, or 0 if no replica is down.
@@ -101,7 +103,7 @@ impl Core {
             Outlook::Ready
         } else if !suffice {
             Outlook::TooFewSurvivors
-        } else if has_retried {
+        } else if has_retried && self.may_have_running_guest(state, branch) {
             Outlook::SurvivorRetried
         } else if !absent.is_empty() && self.differences.0.get(&branch) == Some(&since_ms) {
             Outlook::SurvivorsDiffer
@@ -110,7 +112,23 @@ impl Core {
         } else {
             Outlook::Ready
         };
-        is_in_doubt.then_some(Doubt { outlook, absent, since_ms, left_ms })
+        is_in_doubt.then_some(Doubt { outlook, has_retried, absent, since_ms, left_ms })
+    }
+
+    /// Returns whether a guest that has used the branch may still be running. A new guest that waits for its first
+    /// session does not count, or its own attempts would keep it waiting.
+    fn may_have_running_guest(&self, state: &MetaState, branch: BranchId) -> bool {
+        let row = &state.branches()[&branch];
+        let is_attached = row.guest().is_some_and(|session| {
+            let resumes = row.handover_chain_start < row.epoch;
+            let serves =
+                self.session_status(branch, row).is_some_and(|status| status.state == SessionState::Serving);
+            resumes || serves || self.current_report(state, session.node).is_none()
+        });
+        // Nodes do not report the clients that have a ticket.
+        let is_claimed =
+            state.is_live(branch) && state.publication(row.volume).is_some_and(|own| own.claim.is_some());
+        is_attached || is_claimed || state.reported_guest(branch).is_some()
     }
 
     /// Returns whether the replica's drive has failed since its host booted.
@@ -170,9 +188,10 @@ impl Core {
                     (format!("another drive has lost flushed data of {volumes}"), by_hand)
                 }
                 Outlook::TooFewSurvivors => (format!("too few replicas of {volumes} are left"), by_hand),
-                Outlook::SurvivorRetried => {
-                    (format!("the other replicas of {volumes} may have lost unflushed writes"), by_hand)
-                }
+                Outlook::SurvivorRetried => (
+                    format!("guests of {volumes} may still be running, and would lose unflushed writes"),
+                    by_hand,
+                ),
                 Outlook::Waiting => (
                     format!("recovery of {volumes} goes on without them in {} s", left_ms.div_ceil(1000)),
                     format!("{start}, or wait"),
@@ -183,7 +202,11 @@ impl Core {
                 ),
             };
             let count = counted(waiting().count(), "volume");
-            let event = if outlook == Outlook::SurvivorRetried { "drive errors" } else { "a power failure" };
+            let event = if waiting().any(|(_, doubt)| doubt.has_retried) {
+                "drive errors"
+            } else {
+                "a power failure"
+            };
             let text = format!("{count} waiting for replicas on node {name} after {event}: {reason}");
             let check = HealthCheck::warning(health_codes::AWAITING_ABSENT_HOST, text, action);
             checks.push(HealthCheck {

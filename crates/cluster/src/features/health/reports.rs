@@ -94,8 +94,8 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
             "start the nodes that are down; blockctl status shows whether the wait ends by itself".to_owned(),
         ),
         StallCause::SnapshotUnavailable => (
-            "no replica of the snapshot that it reads from responds".to_owned(),
-            format!("start the nodes that are down, and check the data network of {own} and its MTU"),
+            "no replica of the snapshot that it reads from is usable".to_owned(),
+            "start the nodes that are down; if all are up, run blockctl doctor".to_owned(),
         ),
         StallCause::Metad => ("it is waiting for a decision of metad".to_owned(), show),
         StallCause::Unknown => ("the cause is unknown".to_owned(), format!("see the log of blockd on {own}")),

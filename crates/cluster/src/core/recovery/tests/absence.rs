@@ -1,8 +1,10 @@
 //! The leader's wait for a host that stays off after a power failure.
 
-use crate::testing::fleet::Fleet;
+use crate::testing::fleet::{Fleet, Purpose};
 use errors::health_codes;
-use proto::{BranchId, Span};
+use proto::control::clients::{ClientReport, OpenView};
+use proto::control::{MetaRequest, SessionState};
+use proto::{BranchId, NodeId, ProcessNumber, Span};
 use schema::{rpc, v1};
 
 /// Cuts the power of all three nodes, and starts the `survivors` with the `branches` in doubt.
@@ -32,17 +34,51 @@ fn another_power_failure_restarts_the_wait_and_another_leader_does_not() {
     assert!(check_after(&mut fleet, 100).text.contains("is going on without them"));
 }
 
-#[test]
-fn a_retried_drive_is_no_survivor_until_its_host_has_rebooted() {
+/// Returns a volume whose wait for node 3 is over, but whose drive on node 1 was retried. Node 2 reports an idle guest.
+fn with_retried_survivor() -> (Fleet, BranchId) {
     let (mut fleet, branch) = Fleet::with_volume(3, 32);
+    fleet.guest(2, branch);
+    let epoch = fleet.state.branches()[&branch].epoch;
+    report_clients(&mut fleet, 1, &[OpenView::Volume(branch, epoch)]);
     fleet.node_mut(1).health.is_remounted = true;
     fleet.run(Span::secs(2));
     // All daemons restart, so only the metadata knows of the failure.
     fleet.node_mut(1).health.is_remounted = false;
     cut_power(&mut fleet, &[1, 2], &[branch]);
-    assert!(check_after(&mut fleet, 400).text.contains("after drive errors"));
+    assert!(
+        check_after(&mut fleet, 400).text.contains("after drive errors: guests of v may still be running")
+    );
+    (fleet, branch)
+}
+
+fn report_clients(fleet: &mut Fleet, number: u64, views: &[OpenView]) {
+    let sequence = (ProcessNumber(fleet.node_mut(2).process), number);
+    let report = ClientReport { sequence, views: views.iter().copied().collect() };
+    fleet.send(NodeId(2), Purpose::Other, MetaRequest::Clients { node: NodeId(2), report });
+}
+
+#[test]
+fn a_retried_drive_is_no_survivor_until_its_host_has_rebooted() {
+    let (mut fleet, _) = with_retried_survivor();
     fleet.node_mut(1).health.boot_id = [1; 16];
     assert!(check_after(&mut fleet, 2).text.contains("is going on without them"));
+}
+
+#[test]
+fn a_retried_drive_is_a_survivor_unless_a_guest_has_used_the_volume() {
+    let (mut fleet, branch) = with_retried_survivor();
+    report_clients(&mut fleet, 2, &[]);
+    assert!(check_after(&mut fleet, 2).text.contains("is going on without them"));
+
+    fleet.guest(2, branch);
+    // A fake session would drop the absent replicas without asking.
+    fleet.node_mut(2).sessions.get_mut(&branch).unwrap().chunks.clear();
+    for (state, text) in
+        [(SessionState::Opening, "is going on"), (SessionState::Serving, "may still be running")]
+    {
+        fleet.node_mut(2).sessions.get_mut(&branch).unwrap().state = state;
+        assert!(check_after(&mut fleet, 2).text.contains(text), "{state:?}");
+    }
 }
 
 #[test]
