@@ -23,6 +23,8 @@ pub use wait::{wait_for, wait_until_ready};
 
 use crate::prelude::*;
 use crate::runtime::block_on;
+use errors::health_codes;
+use std::collections::BTreeSet;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -229,7 +231,7 @@ pub struct AcceptLoss {
     /// Name of the volume.
     #[arg(required_unless_present = "all")]
     volume: Option<String>,
-    /// Accept the loss for every volume that is blocked in this way.
+    /// Accept the loss for every volume that is blocked in this way and does not go on by itself.
     #[arg(long, conflicts_with = "volume")]
     all: bool,
     /// Reason to record in the event log.
@@ -247,8 +249,13 @@ impl AcceptLoss {
     }
 
     async fn accept_all(context: &Context, reason: String) -> Result<Output> {
-        let action = "give up the unflushed writes of all volumes that are blocked after a power failure";
-        let change = context.destructive_change(action, "all")?;
+        let checks = context.control()?.call(v1::StatusRequest {}, Rpc::status).await?.checks;
+        let waits = checks.iter().filter(|check| check.code == health_codes::AWAITING_ABSENT_HOST);
+        let names = BTreeSet::from_iter(waits.flat_map(|check| check.details.split_terminator(", ")));
+        let names = Vec::from_iter(names).join(", ");
+        let names = text_if(!names.is_empty(), format!(": {names}"));
+        let action = format!("give up the unflushed writes of all volumes that need a decision{names}");
+        let change = context.destructive_change(&action, "all")?;
         let request = v1::AcceptAllLossesRequest { reason, request_id: request_id() };
         let volumes = change.send(request, Rpc::accept_all_losses).await?.unwrap_or_default().volumes;
         let message = format!(

@@ -36,6 +36,12 @@ enum Outlook {
     Ready,
 }
 
+impl Outlook {
+    fn needs_decision(self) -> bool {
+        !matches!(self, Outlook::Waiting | Outlook::Ready)
+    }
+}
+
 /// The state of a branch in which all reachable in-sync replicas of some chunk are in doubt.
 pub(crate) struct Doubt {
     outlook: Outlook,
@@ -52,6 +58,11 @@ pub(crate) struct Doubt {
 impl Doubt {
     pub(crate) fn is_ready(&self) -> bool {
         self.outlook == Outlook::Ready
+    }
+
+    /// Returns whether the wait does not end by itself.
+    pub(crate) fn needs_decision(&self) -> bool {
+        self.outlook.needs_decision()
     }
 
     pub(crate) fn has_absent(&self) -> bool {
@@ -169,15 +180,19 @@ impl Core {
         MetaResponse::Refused(MetaRefusal::NotReady)
     }
 
-    /// Adds one check for each node that volumes wait for. It describes those with the worst outlook.
+    /// Adds one check for each node that volumes wait for and each outlook, beginning with the worst.
     pub(crate) fn absence_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
         let blocked = self.blocked_by_absence(state);
-        for node in BTreeSet::from_iter(blocked.iter().flat_map(|(_, doubt)| &doubt.absent).copied()) {
-            let waiting = || blocked.iter().filter(|(_, doubt)| doubt.absent.contains(&node));
-            let Some(outlook) = waiting().map(|(_, doubt)| doubt.outlook).min() else { continue };
-            let left_ms = waiting().map(|(_, doubt)| doubt.left_ms).max().unwrap_or(0);
-            let worst = waiting().filter(|(_, doubt)| doubt.outlook == outlook);
-            let volumes = abbreviate(&Vec::from_iter(worst.map(|(branch, _)| state.branch_name(*branch))));
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (branch, doubt) in &blocked {
+            for &node in &doubt.absent {
+                groups.entry((node, doubt.outlook)).or_default().push((*branch, doubt));
+            }
+        }
+        for ((node, outlook), waiting) in groups {
+            let left_ms = waiting.iter().map(|(_, doubt)| doubt.left_ms).max().unwrap_or(0);
+            let names = Vec::from_iter(waiting.iter().map(|(branch, _)| state.branch_name(*branch)));
+            let volumes = abbreviate(&names);
 
             let name = state.node_name(node);
             let start = format!("bring {name} and its drives back");
@@ -201,8 +216,8 @@ impl Core {
                     "wait until the other replicas have been compared".to_owned(),
                 ),
             };
-            let count = counted(waiting().count(), "volume");
-            let event = if waiting().any(|(_, doubt)| doubt.has_retried) {
+            let count = counted(waiting.len(), "volume");
+            let event = if waiting.iter().any(|(_, doubt)| doubt.has_retried) {
                 "drive errors"
             } else {
                 "a power failure"
@@ -211,6 +226,8 @@ impl Core {
             let check = HealthCheck::warning(health_codes::AWAITING_ABSENT_HOST, text, action);
             checks.push(HealthCheck {
                 health: Health::Err.into(),
+                // `accept-loss --all` shows these names before it acts.
+                details: if outlook.needs_decision() { names.join(", ") } else { String::new() },
                 ..check.about(ProblemSubject::of_node(node))
             });
         }

@@ -38,11 +38,15 @@ impl Core {
         Ok(LossAccept { volume, reason, branches: branches.into_iter().collect() }.into())
     }
 
-    /// Builds the command that accepts the loss of unflushed writes for all branches that are blocked in doubt.
+    /// Builds the command that accepts the loss of unflushed writes for all branches that need a decision.
+    ///
+    /// The others keep their wait, because an acceptance skips the comparison that precedes the drop.
     pub(crate) fn accept_all_losses(&self, state: &MetaState, reason: String) -> Result<Op, AdminRefusal> {
-        let branches = Vec::from_iter(self.blocked_by_absence(state).into_iter().map(|(branch, _)| branch));
+        let blocked = self.blocked_by_absence(state).into_iter();
+        let branches =
+            Vec::from_iter(blocked.filter(|(_, doubt)| doubt.needs_decision()).map(|(branch, _)| branch));
         if branches.is_empty() {
-            let message = "No volume is waiting for an absent replica after a power failure";
+            let message = "No volume needs a decision about an absent replica";
             return Err(Failure::new(ErrorCode::NO_LOSS_TO_ACCEPT, message).fix("blockctl status").into());
         }
         Ok(LossAcceptAll { reason, branches }.into())

@@ -1,6 +1,7 @@
 //! The leader's wait for a host that stays off after a power failure.
 
 use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::requests::min_in_sync_request;
 use errors::health_codes;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRequest, SessionState};
@@ -112,4 +113,22 @@ fn one_call_accepts_the_loss_of_exactly_the_blocked_volumes() {
     fleet.run(Span::secs(15));
     assert_eq!(fleet.call(rpc::AcceptAllLosses, request).unwrap().volumes, ["a", "b"]);
     assert_eq!(branches.map(|branch| fleet.state.branches()[&branch].loss_accepted), [true, true, false]);
+}
+
+#[test]
+fn a_volume_that_needs_a_decision_neither_hides_nor_ends_the_wait_of_another() {
+    let mut fleet = Fleet::new(3);
+    let branches = ["a", "b"].map(|name| fleet.ready(name, 16));
+    fleet.admin(min_in_sync_request("b", 3)).unwrap();
+    fleet.run(Span::secs(2));
+    cut_power(&mut fleet, &[1, 2], &branches);
+    let first = check_after(&mut fleet, 30);
+    assert!(first.text.starts_with("1 volume ") && first.details == "b", "{first:?}");
+    let checks = fleet.status().checks;
+    let countdown = checks.iter().find(|check| check.text.contains("of a goes on without them in"));
+    assert_eq!(countdown.unwrap().details, "");
+
+    let request = v1::AcceptAllLossesRequest { reason: "burnt".into(), ..Default::default() };
+    assert_eq!(fleet.call(rpc::AcceptAllLosses, request).unwrap().volumes, ["b"]);
+    assert!(!fleet.state.branches()[&branches[0]].loss_accepted);
 }
