@@ -40,6 +40,30 @@ impl Outlook {
     fn needs_decision(self) -> bool {
         !matches!(self, Outlook::Waiting | Outlook::Ready)
     }
+
+    /// Returns the state of the wait of `volumes` for the replicas on `node`, and the remedy.
+    fn describe(self, node: &str, volumes: &str, left_ms: u64) -> (String, String) {
+        let start = format!("bring {node} and its drives back");
+        let by_hand = format!("{start}; if they are lost for good, run blockctl recovery accept-loss --all");
+        match self {
+            Outlook::SurvivorsDiffer => {
+                (format!("another drive has lost flushed data of {volumes}"), by_hand)
+            }
+            Outlook::TooFewSurvivors => (format!("too few replicas of {volumes} are left"), by_hand),
+            Outlook::SurvivorRetried => (
+                format!("guests of {volumes} may still be running, and would lose unflushed writes"),
+                by_hand,
+            ),
+            Outlook::Waiting => (
+                format!("recovery of {volumes} goes on without them in {} s", left_ms.div_ceil(1000)),
+                format!("{start}, or wait"),
+            ),
+            Outlook::Ready => (
+                format!("recovery of {volumes} is going on without them"),
+                "wait until the other replicas have been compared".to_owned(),
+            ),
+        }
+    }
 }
 
 /// The state of a branch in which all reachable in-sync replicas of some chunk are in doubt.
@@ -67,6 +91,14 @@ impl Doubt {
 
     pub(crate) fn has_absent(&self) -> bool {
         !self.absent.is_empty()
+    }
+
+    /// Describes the wait of `volume` for the node, if it waits for that one.
+    pub(crate) fn describe_wait(&self, state: &MetaState, volume: &str, node: NodeId) -> Option<String> {
+        self.absent.contains(&node).then(|| {
+            let (reason, action) = self.outlook.describe(&state.node_name(node), volume, self.left_ms);
+            format!("the volume waits for these replicas: {reason}; {action}")
+        })
     }
 }
 
@@ -195,27 +227,7 @@ impl Core {
             let volumes = abbreviate(&names);
 
             let name = state.node_name(node);
-            let start = format!("bring {name} and its drives back");
-            let by_hand =
-                format!("{start}; if they are lost for good, run blockctl recovery accept-loss --all");
-            let (reason, action) = match outlook {
-                Outlook::SurvivorsDiffer => {
-                    (format!("another drive has lost flushed data of {volumes}"), by_hand)
-                }
-                Outlook::TooFewSurvivors => (format!("too few replicas of {volumes} are left"), by_hand),
-                Outlook::SurvivorRetried => (
-                    format!("guests of {volumes} may still be running, and would lose unflushed writes"),
-                    by_hand,
-                ),
-                Outlook::Waiting => (
-                    format!("recovery of {volumes} goes on without them in {} s", left_ms.div_ceil(1000)),
-                    format!("{start}, or wait"),
-                ),
-                Outlook::Ready => (
-                    format!("recovery of {volumes} is going on without them"),
-                    "wait until the other replicas have been compared".to_owned(),
-                ),
-            };
+            let (reason, action) = outlook.describe(&name, &volumes, left_ms);
             let count = counted(waiting.len(), "volume");
             let event = if waiting.iter().any(|(_, doubt)| doubt.has_retried) {
                 "drive errors"

@@ -22,7 +22,7 @@ use proto::{BranchId, DriveId};
 use schema::refusal::AdminRefusal;
 use schema::rows::{DownCause, Fill};
 use schema::v1::{self, Health, HealthCheck, ProblemSubject};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// No scrub is overdue before this time, because a large drive cannot keep up with a very short period.
 const SCRUB_OVERDUE_MIN_MS: u64 = 7 * 86_400_000;
@@ -135,6 +135,7 @@ fn totals(core: &Core, state: &MetaState, conditions: &DriveConditions, placemen
     }
     let mut suspect = core.suspect_branches(state);
     suspect.extend(state.damage().keys().filter(|branch| state.is_damaged(**branch)));
+    let blocked = BTreeMap::from_iter(core.blocked_by_absence(state));
     let mut fewest_copies = u8::MAX;
     for (branch, row, survey) in state.survey_all() {
         if survey.degraded > 0 {
@@ -145,7 +146,8 @@ fn totals(core: &Core, state: &MetaState, conditions: &DriveConditions, placemen
         totals.degraded_listed += u32::from(survey.degraded > 0 && is_listed);
         totals.unavailable += u32::from(survey.unavailable > 0);
         totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
-        totals.single.extend((survey.single > 0).then(|| state.branch_name(branch)));
+        let runs_on_one = survey.single > 0 && !blocked.contains_key(&branch);
+        totals.single.extend(runs_on_one.then(|| state.branch_name(branch)));
         totals.fragile |= survey.fragile > 0;
         totals.since = totals.since.into_iter().chain(row.unhealthy_since).min();
         if let Some(status) = core.session_status(branch, row) {

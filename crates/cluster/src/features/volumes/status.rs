@@ -6,6 +6,7 @@ use crate::core::branches::survey::{Fault, Survey};
 use crate::core::calls::lookup::find_volume;
 use crate::core::membership::slices::merge_faults;
 use crate::core::placement::planner::capacity::Branches;
+use crate::core::recovery::absence::Doubt;
 use crate::core::recovery::status::frozen_faults;
 use crate::core::sessions::in_use::Part;
 use crate::core::sessions::status::session_view;
@@ -18,13 +19,17 @@ use crate::stored::{Branch, Phase};
 use proto::{BranchId, DriveId, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
 use schema::v1::{self, VolumeState, WaitFor};
+use std::collections::BTreeMap;
 
 pub(super) fn volume_lines(view: &View) -> Vec<v1::VolumeSummary> {
     let state = view.state;
     let suspect = view.core.suspect_branches(state);
+    let blocked = BTreeMap::from_iter(view.core.blocked_by_absence(state));
     let line = |id: &VolumeId| {
         let mut line = volume_line(state, *id);
-        if line.state() == VolumeState::Healthy && suspect.contains(&BranchId(line.branch)) {
+        if blocked.contains_key(&BranchId(line.branch)) {
+            line.state = VolumeState::Unavailable.into();
+        } else if line.state() == VolumeState::Healthy && suspect.contains(&BranchId(line.branch)) {
             line.state = VolumeState::Degraded.into();
         }
         line
@@ -65,6 +70,12 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
     let status = view.core.session_status(volume.branch, row);
     // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
     let resync = status.filter(|_| survey.degraded > 0 || row.unhealthy_since.is_some());
+    let wait = view
+        .core
+        .doubt(state, volume.branch)
+        .filter(|doubt| doubt.has_absent() && !state.is_frozen(volume.branch));
+    let shown =
+        if wait.is_some() { VolumeState::Unavailable } else { volume_state(state, volume.branch, &survey) };
     v1::Volume {
         id: id.0,
         rewind: rewind::history_view(view, id),
@@ -90,12 +101,12 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         // The row of a frozen branch lacks the guests since the metadata backup.
         untouched: row.parent.is_none() && row.latest_guest.is_none() && !state.is_frozen(volume.branch),
         created_ms: volume.created_ms,
-        state: volume_state(state, volume.branch, &survey).into(),
+        state: shown.into(),
         unhealthy_chunks: survey.degraded,
         lowest_in_sync: survey.min_usable.into(),
         unhealthy_since_ms: row.unhealthy_since,
         faults: match frozen_faults(state, volume.branch) {
-            faults if faults.is_empty() => fault_views(view, volume.branch, row, &survey),
+            faults if faults.is_empty() => fault_views(view, volume.branch, row, &survey, wait.as_ref()),
             faults => faults,
         },
         session: session_view(state, row, status),
@@ -133,7 +144,13 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
 }
 
 /// Describes each fault of a branch and what is being done about it.
-fn fault_views(view: &View, branch: BranchId, row: &Branch, survey: &Survey) -> Vec<v1::Fault> {
+fn fault_views(
+    view: &View,
+    branch: BranchId,
+    row: &Branch,
+    survey: &Survey,
+    wait: Option<&Doubt>,
+) -> Vec<v1::Fault> {
     let state = view.state;
     let conditions = view.core.conditions(state);
     let describe = |((drive, fault), chunks): (&(DriveId, Fault), &u32)| {
@@ -189,6 +206,9 @@ fn fault_views(view: &View, branch: BranchId, row: &Branch, survey: &Survey) -> 
                 capacity.describe(plan, &instead)
             }
         };
+        let awaited = wait
+            .filter(|_| *fault == Fault::Down && survey.unavailable == 0)
+            .and_then(|doubt| doubt.describe_wait(state, &state.branch_name(branch), node));
         v1::Fault {
             drive: drive.0,
             node: node.0,
@@ -196,7 +216,7 @@ fn fault_views(view: &View, branch: BranchId, row: &Branch, survey: &Survey) -> 
             chunks: *chunks,
             reason: reason.to_owned(),
             since_ms: since.or(row.unhealthy_since),
-            action,
+            action: awaited.unwrap_or(action),
         }
     };
     merge_faults(state, survey.faults.iter().map(describe).collect())

@@ -1,7 +1,7 @@
 //! The leader's wait for a host that stays off after a power failure.
 
 use crate::testing::fleet::{Fleet, Purpose};
-use crate::testing::requests::min_in_sync_request;
+use crate::testing::requests::{copies_request, min_in_sync_request};
 use errors::health_codes;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRequest, SessionState};
@@ -131,4 +131,19 @@ fn a_volume_that_needs_a_decision_neither_hides_nor_ends_the_wait_of_another() {
     let request = v1::AcceptAllLossesRequest { reason: "burnt".into(), ..Default::default() };
     assert_eq!(fleet.call(rpc::AcceptAllLosses, request).unwrap().volumes, ["b"]);
     assert!(!fleet.state.branches()[&branches[0]].loss_accepted);
+}
+
+#[test]
+fn a_waiting_volume_is_shown_as_unavailable_and_not_as_running() {
+    let (mut fleet, branch) = Fleet::with_volume(3, 16);
+    fleet.admin(copies_request("v", 2)).unwrap();
+    fleet.run(Span::secs(60));
+    let absent = (1..=3).find(|&node| fleet.replicas_on_node(branch, node) > 0).unwrap();
+    cut_power(&mut fleet, &Vec::from_iter((1..=3).filter(|&node| node != absent)), &[branch]);
+    assert!(check_after(&mut fleet, 30).text.contains("too few replicas of v"));
+    assert!(fleet.health_codes().iter().all(|code| code != health_codes::VOLUME_SINGLE_COPY));
+    assert_eq!(fleet.read(rpc::ListVolumes).volumes[0].state(), v1::VolumeState::Unavailable);
+    let shown = fleet.show("v");
+    assert_eq!(shown.state(), v1::VolumeState::Unavailable);
+    assert!(shown.faults.iter().any(|fault| fault.action.contains("the volume waits")), "{shown:?}");
 }
