@@ -22,7 +22,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             match &*finding.code {
                 health_codes::NODE_DOWN => explain_down(evidence, finding, node),
                 health_codes::NODE_FLAPPING => show_log(evidence, finding, &node.name),
-                _ => explain_maintenance(finding, node),
+                _ => explain_maintenance(evidence, finding, node),
             }
         },
     );
@@ -80,8 +80,16 @@ pub fn show_log(evidence: &Evidence, finding: Finding, node: &str) -> Finding {
     }
 }
 
-fn explain_maintenance(finding: Finding, node: &Node) -> Finding {
+fn explain_maintenance(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
     let finding = Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding };
+    let is_awaited = evidence.checks().iter().any(|check| {
+        check.code == health_codes::AWAITING_ABSENT_HOST
+            && check.subject.as_ref().is_some_and(|subject| subject.node == Some(node.id))
+    });
+    if is_awaited && !node.up {
+        // The end of the maintenance would release no volume.
+        return explain_down(evidence, finding, node).operation(RepairKind::Manual);
+    }
     // A job that has begun the maintenance also ends it.
     if finding.subject().is_some_and(|subject| subject.job.is_some()) {
         finding.operation(RepairKind::ShowJobs).next("blockctl job list")

@@ -633,6 +633,19 @@ fn only_a_missing_repository_may_have_moved() {
 }
 
 #[test]
+fn a_host_in_maintenance_must_be_started_if_volumes_wait_for_it() {
+    let mut evidence = healthy();
+    evidence.kill(2, "timed out");
+    let without_maintenance = evidence.verdict();
+    evidence.sample.status.as_mut().unwrap().checks.retain(|check| check.code != "NODE_DOWN");
+    evidence.add_about(Health::Warn, "NODE_MAINTENANCE", ProblemSubject::of_node(NodeId(2)));
+    evidence.add_about(Health::Err, "AWAITING_ABSENT_HOST", ProblemSubject::of_node(NodeId(2)));
+    let verdict = evidence.verdict();
+    assert_eq!((&*verdict.code, next(&verdict)), ("NODE_MAINTENANCE", next(&without_maintenance)));
+    assert_eq!(verdict.repair.unwrap().kind(), RepairKind::Manual);
+}
+
+#[test]
 fn the_maintenance_of_a_job_is_left_to_that_job() {
     for (job, kind) in [(Some(7), RepairKind::ShowJobs), (None, RepairKind::EndMaintenance)] {
         let mut evidence = healthy();
