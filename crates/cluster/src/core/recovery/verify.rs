@@ -180,14 +180,15 @@ impl Core {
                 ..Default::default()
             }));
         }
-        for DriveStatus { drive, uncompared, .. } in self.serving_drives(state) {
+        for DriveStatus { drive, uncompared, health, .. } in self.serving_drives(state) {
+            let event = if health.is_remounted { "a failure of the drive" } else { "an unclean shutdown" };
             let branches = uncompared.iter().filter(|branch| stores(state, *drive, **branch)).count();
             checks.extend((branches > 0).then(|| HealthCheck {
                 health: Health::Warn.into(),
                 code: health_codes::REPLICA_UNCOMPARED.into(),
                 subject: Some(ProblemSubject::of_drive(state.whole_drive(*drive))),
                 text: format!(
-                    "Drive {drive} on node {} has replicas of {} not yet compared after an unclean shutdown",
+                    "Drive {drive} on node {} has replicas of {} not yet compared after {event}",
                     node_of(state, *drive),
                     counted(branches, "volume")
                 ),

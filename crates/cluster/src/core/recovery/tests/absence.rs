@@ -147,3 +147,13 @@ fn a_waiting_volume_is_shown_as_unavailable_and_not_as_running() {
     assert_eq!(shown.state(), v1::VolumeState::Unavailable);
     assert!(shown.faults.iter().any(|fault| fault.action.contains("the volume waits")), "{shown:?}");
 }
+
+#[test]
+fn a_retry_is_not_called_an_unclean_shutdown() {
+    let (mut fleet, branch) = Fleet::with_volume(3, 16);
+    cut_power(&mut fleet, &[1, 2], &[branch]);
+    fleet.node_mut(1).uncompared = vec![branch];
+    fleet.node_mut(1).health.is_remounted = true;
+    fleet.run(Span::secs(15));
+    assert!(fleet.status().checks.iter().any(|check| check.text.ends_with("after a failure of the drive")));
+}

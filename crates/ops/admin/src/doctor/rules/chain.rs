@@ -147,6 +147,11 @@ fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
             matches!(&cause.scope, Scope::Links(hub, others)
                 if is_outage && others.len() > peers.len() && (hub == node || *peers == [*hub]))
         }
+        // A retry makes the comparison necessary, and an absent replica holds it up.
+        (health_codes::REPLICA_UNCOMPARED, _) => {
+            (is_outage && (cause.rank == Rank::Node || cause.code == health_codes::DRIVE_DOWN))
+                || (cause.code == health_codes::DRIVE_RETRIED && cause.scope == effect.scope)
+        }
         (_, Scope::Drive(_)) if cause.scope == effect.scope => {
             let place = |finding: &Finding| DRIVE_FAULTS.iter().position(|code| finding.code == *code);
             place(cause).is_some() && place(cause) < place(effect)

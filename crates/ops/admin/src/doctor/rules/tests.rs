@@ -726,6 +726,8 @@ fn the_signs_of_one_fault_have_one_root() {
         [node("STATE_DIR_FULL"), metad("STATE_DIR_FULL"), metad("METAD_DOWN")],
         [node("NODE_FLAPPING"), metad("METAD_NOT_REPLICATING"), node("VOLUME_DEGRADED")],
         [node("NODE_DOWN"), node("AWAITING_ABSENT_HOST"), node("VOLUME_DEGRADED")],
+        [node("NODE_DOWN"), node("AWAITING_ABSENT_HOST"), drive("REPLICA_UNCOMPARED")],
+        [drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED"), drive("REPLICA_UNCOMPARED")],
     ] {
         let mut evidence = healthy();
         for (code, subject) in checks.iter().rev() {
