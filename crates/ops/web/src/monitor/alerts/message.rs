@@ -126,6 +126,12 @@ fn open(incident: &AlertIncident) -> Vec<&Problem> {
     incident.problems.iter().filter(|problem| incident.closed_ms.is_none() && !problem.is_over).collect()
 }
 
+/// Returns the open problems that the latest diagnosis lists. The others may have been repaired, and following their
+/// advice again could do harm: a second rollback undoes the writes since the first.
+fn present(incident: &AlertIncident) -> Vec<&Problem> {
+    open(incident).into_iter().filter(|problem| problem.is_present).collect()
+}
+
 /// Returns the problems that the target has not heard of.
 fn new(incident: &AlertIncident) -> Vec<&Problem> {
     let has_news = state(incident) < State::Resolved;
@@ -138,7 +144,7 @@ fn resolved(incident: &AlertIncident) -> Vec<&Problem> {
 
 /// Returns the problem that stands for an incident. A resync, for example, outlasts its root cause.
 fn headline(incident: &AlertIncident) -> Option<&Problem> {
-    open(incident).first().copied().or(incident.problems.first())
+    present(incident).first().copied().or(incident.problems.first())
 }
 
 /// Returns the lines about an incident. Problems with the same code share one, because each volume can have its own.
@@ -146,18 +152,14 @@ fn describe(incident: &AlertIncident) -> Vec<(Weight, String)> {
     let mut lines = Vec::new();
     let mut described = BTreeSet::new();
     let has_ended = |problem: &Problem| problem.is_over || incident.closed_ms.is_some();
+    let line_of = |problem: &Problem| (problem.code.clone(), has_ended(problem), problem.is_present);
     for (place, problem) in incident.problems.iter().enumerate() {
         let Problem { code, action, .. } = problem;
         let is_over = has_ended(problem);
-        if !described.insert((code, is_over)) {
+        if !described.insert(line_of(problem)) {
             continue;
         }
-        let more = incident
-            .problems
-            .iter()
-            .filter(|other| other.code == *code && has_ended(other) == is_over)
-            .count()
-            - 1;
+        let more = incident.problems.iter().filter(|other| line_of(other) == line_of(problem)).count() - 1;
         let text = problem.text.clone() + &text_if(more > 0, format!(" (and {more} more like it)"));
         let weight = match place {
             0 => Weight::Cause,
@@ -178,6 +180,8 @@ fn describe(incident: &AlertIncident) -> Vec<(Weight, String)> {
             if problem.is_over {
                 lines.push((weight, format!("Resolved: {text}.")));
             }
+        } else if !problem.is_present {
+            lines.push((Weight::Context, format!("No longer reported: {text}.")));
         } else if weight == Weight::Detail {
             lines.push((weight, format!("Consequence: {text}.")));
         } else {
@@ -208,16 +212,20 @@ impl Message {
     fn ordered(&self) -> Vec<&AlertIncident> {
         let mut all = Vec::from_iter(&self.incidents);
         all.sort_by_key(|incident| {
-            (state(incident).max(State::Updated), worst(&incident.problems) != Some(true))
+            (
+                state(incident).max(State::Updated),
+                present(incident).is_empty(),
+                worst(&incident.problems) != Some(true),
+            )
         });
         all
     }
 
     /// Says what guests notice now.
     fn impact(&self) -> &'static str {
-        let present =
-            BTreeSet::from_iter(self.incidents.iter().flat_map(open).map(|problem| problem.code.as_str()));
-        let found = IMPACTS.iter().find(|(causes, _)| causes.iter().any(|code| present.contains(*code)));
+        let current =
+            BTreeSet::from_iter(self.incidents.iter().flat_map(present).map(|problem| problem.code.as_str()));
+        let found = IMPACTS.iter().find(|(causes, _)| causes.iter().any(|code| current.contains(*code)));
         found.map_or("No effect on guests is known", |(_, impact)| *impact)
     }
 
@@ -258,7 +266,8 @@ impl Message {
             if self.is_about(incident) {
                 lines.extend(describe(incident));
             } else if let Some(problem) = headline(incident) {
-                lines.push((Weight::Context, format!("Still open: {}.", problem.text)));
+                let label = if problem.is_present { "Still open" } else { "No longer reported" };
+                lines.push((Weight::Context, format!("{label}: {}.", problem.text)));
             }
         }
         if self.omitted > 0 {
@@ -306,7 +315,8 @@ impl Message {
         let list = |select: fn(&AlertIncident) -> Vec<&Problem>| {
             let mut all = Vec::new();
             for incident in self.ordered() {
-                for Problem { code, text, action, is_error, .. } in select(incident) {
+                for Problem { code, text, action, is_error, is_present, .. } in select(incident) {
+                    let action = if *is_present { action.as_str() } else { "" };
                     let severity = severity(Some(*is_error));
                     all.push(json!({
                         "code": code, "severity": severity, "text": text, "action": action, "incident": incident.id,
@@ -338,7 +348,7 @@ mod tests {
 
     #[test]
     fn the_text_of_a_problem_cannot_add_a_header_or_displace_the_link() {
-        let problem = Problem { text: "x\r\nBcc: ä".repeat(500), ..Problem::default() };
+        let problem = Problem { text: "x\r\nBcc: ä".repeat(500), is_present: true, ..Problem::default() };
         let incidents = vec![AlertIncident { problems: vec![problem], ..AlertIncident::default() }];
         let dashboard = Some("https://lab".into());
         let message = Message { kind: Kind::Health, incidents, dashboard, ..Message::default() };

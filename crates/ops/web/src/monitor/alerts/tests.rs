@@ -166,6 +166,22 @@ fn a_fault_whose_signs_change_is_one_incident() {
 }
 
 #[test]
+fn a_problem_that_has_gone_gives_neither_the_impact_nor_advice() {
+    for next in ["SNAPSHOT_DAMAGED/db", "CERTIFICATE_EXPIRING/n1"] {
+        let mut scene = Scene::new();
+        scene.run(20, "VOLUME_DAMAGED/db!");
+        scene.run(20, next);
+        let message = &scene.received[1];
+        let text = message["text"].as_str().unwrap();
+        assert!(text.starts_with("No effect") && text.contains("No longer reported: db"), "{text}");
+        assert!(!text.contains("VOLUME_DAMAGED") && !text.contains("Still open"), "{text}");
+        for problem in message["problems"].as_array().unwrap() {
+            assert_eq!(problem["action"] == "", problem["code"] == "VOLUME_DAMAGED");
+        }
+    }
+}
+
+#[test]
 fn each_of_two_dead_hosts_has_its_own_incident() {
     let mut scene = Scene::new();
     assert_eq!(scene.run(20, HOST_DOWN), "opened NODE_DOWN/n2");
