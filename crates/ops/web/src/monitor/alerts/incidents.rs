@@ -44,6 +44,16 @@ fn is_outage(problem: &Problem) -> bool {
         .contains(&problem.code.as_str())
 }
 
+pub(super) fn is_loss(problem: &Problem) -> bool {
+    [codes::VOLUME_DAMAGED, codes::SNAPSHOT_DAMAGED].contains(&problem.code.as_str())
+}
+
+/// One lost block shows in its volume, in the clones and on the drive of each replica. Each needs its own repair, so
+/// the diagnosis lists them all as causes. Those that appear together share an incident.
+pub(super) fn is_damage(problem: &Problem) -> bool {
+    !problem.is_consequence && (is_loss(problem) || problem.code == codes::DRIVE_ERRORS)
+}
+
 fn is_cause(problem: &Problem) -> bool {
     !problem.is_consequence && !is_symptom(problem)
 }
@@ -74,7 +84,7 @@ pub fn update(log: &mut IncidentLog, tracker: &Tracker, wall_ms: u64) {
         if (group.len() == 1 && known.contains(&root.key)) || !has_settled(group, &known, tracker) {
             continue;
         }
-        let index = find(log, group).unwrap_or_else(|| {
+        let index = find(log, group).or_else(|| find_new_loss(log, root, wall_ms)).unwrap_or_else(|| {
             let id = format!("{}@{wall_ms}", root.key);
             log.incidents.push(AlertIncident { id, opened_ms: wall_ms, ..AlertIncident::default() });
             log.opened += 1;
@@ -134,7 +144,12 @@ fn refresh(log: &mut IncidentLog, tracker: &Tracker) -> BTreeSet<String> {
 /// but not for long, because the diagnosis may keep changing.
 fn has_settled(group: &[Problem], known: &BTreeSet<String>, tracker: &Tracker) -> bool {
     let serious = group[..1].iter().chain(group[1..].iter().filter(|problem| problem.is_error));
-    let news = serious.filter(|problem| !known.contains(&problem.key));
+    let is_new_loss = |problem: &Problem| is_loss(problem) && !known.contains(&problem.key);
+    let mut related = Vec::new();
+    if is_damage(&group[0]) && tracker.present().iter().any(is_new_loss) {
+        related.extend(tracker.present().iter().filter(|problem| is_damage(problem)));
+    }
+    let news = serious.chain(related).filter(|problem| !known.contains(&problem.key));
     let ages = Vec::from_iter(news.map(|problem| tracker.age(problem)));
     ages.iter().all(|age| *age >= SETTLE_TIME) || ages.iter().any(|age| *age >= 2 * SETTLE_TIME)
 }
@@ -157,9 +172,19 @@ fn find(log: &IncidentLog, group: &[Problem]) -> Option<usize> {
         .or_else(|| with_cause(&|old| !old.is_over && group.iter().any(|problem| old.is_same(problem))))
         // The code has changed, as when a drive that was filling up is full.
         .or_else(|| with_cause(&|old| !old.is_over && !old.is_present && has_same_object(old)))
+        // A recovery has left the damage in a snapshot.
+        .or_else(|| with_problem(&|old| is_loss(old) && is_loss(root) && has_same_object(old)))
         // The cause has appeared just after its symptoms, as when a hanging drive times out after the rebuild.
         .or_else(|| with_cause(&|old| !old.is_over && !old.is_present && is_symptom(old) && is_outage(root)))
         .or_else(|| with_problem(&|old| is_symptom(old) && is_symptom(root)))
+}
+
+/// Returns the index of the incident that this poll has opened for lost data, if `root` belongs to it.
+fn find_new_loss(log: &IncidentLog, root: &Problem, wall_ms: u64) -> Option<usize> {
+    log.incidents.iter().position(|incident| {
+        let is_new = incident.opened_ms == wall_ms && incident.closed_ms.is_none();
+        is_new && is_damage(root) && incident.problems.first().is_some_and(is_loss)
+    })
 }
 
 /// Records a problem, and returns whether that has changed the incident. If it is news, the incident gets `version`.
@@ -175,7 +200,10 @@ fn add(incident: &mut AlertIncident, problem: &Problem, version: u32, is_known: 
         incident.version = version;
     }
     problems.retain(|old| !old.is_same(problem));
-    let place = if is_cause(problem) { 0 } else { place.unwrap_or(problems.len()) };
+    let follows_loss = incident.delivered == 0
+        && is_damage(problem)
+        && problems.first().is_some_and(|root| is_loss(root) && root.is_present);
+    let place = if is_cause(problem) && !follows_loss { 0 } else { place.unwrap_or(problems.len()) };
     problems.insert(place, Problem { version, ..problem.clone() });
     true
 }

@@ -1,5 +1,6 @@
 //! The words of an alert. `docs/reference/formats.md` describes its JSON.
 
+use super::incidents::{is_damage, is_loss};
 use errors::health_codes as codes;
 use proto::text::{count, format_date, text_if};
 use schema::rows::{AlertIncident, Problem};
@@ -152,7 +153,12 @@ fn describe(incident: &AlertIncident) -> Vec<(Weight, String)> {
     let mut lines = Vec::new();
     let mut described = BTreeSet::new();
     let has_ended = |problem: &Problem| problem.is_over || incident.closed_ms.is_some();
-    let line_of = |problem: &Problem| (problem.code.clone(), has_ended(problem), problem.is_present);
+    let has_loss = incident.problems.iter().any(is_loss);
+    let has_own_action = |problem: &Problem| has_loss && is_damage(problem);
+    let line_of = |problem: &Problem| {
+        let subject = if has_own_action(problem) { &problem.key } else { &problem.code };
+        (subject.clone(), has_ended(problem), problem.is_present)
+    };
     for (place, problem) in incident.problems.iter().enumerate() {
         let Problem { code, action, .. } = problem;
         let is_over = has_ended(problem);
@@ -163,7 +169,7 @@ fn describe(incident: &AlertIncident) -> Vec<(Weight, String)> {
         let text = problem.text.clone() + &text_if(more > 0, format!(" (and {more} more like it)"));
         let weight = match place {
             0 => Weight::Cause,
-            _ if problem.is_error => Weight::Error,
+            _ if problem.is_error || has_own_action(problem) => Weight::Error,
             _ => Weight::Detail,
         };
         if place == 0 && state(incident) == State::Missed {

@@ -182,6 +182,19 @@ fn a_problem_that_has_gone_gives_neither_the_impact_nor_advice() {
 }
 
 #[test]
+fn one_loss_is_one_message_and_a_later_loss_is_another() {
+    let drives = "DRIVE_ERRORS/d1 DRIVE_ERRORS/d2 DRIVE_ERRORS/d3";
+    let all = format!("VOLUME_DAMAGED/db! VOLUME_DAMAGED/clone! {drives}");
+    let mut scene = Scene::new();
+    scene.run(2, drives);
+    scene.run(2, &format!("VOLUME_DAMAGED/db! {drives}"));
+    assert_eq!(scene.run(20, &all), "opened VOLUME_DAMAGED/db");
+    assert_eq!(scene.received[0]["text"].as_str().unwrap().matches("Action: ").count(), 5);
+    assert_eq!(scene.run(20, &format!("VOLUME_DAMAGED/web! {all}")), "opened VOLUME_DAMAGED/web");
+    assert_eq!(Scene::new().run(20, drives).matches("opened").count(), 3);
+}
+
+#[test]
 fn each_of_two_dead_hosts_has_its_own_incident() {
     let mut scene = Scene::new();
     assert_eq!(scene.run(20, HOST_DOWN), "opened NODE_DOWN/n2");
