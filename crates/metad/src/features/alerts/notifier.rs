@@ -13,7 +13,7 @@ use cluster::features::hosts::procedure;
 use cluster::stored::{AlertsAnnounced, Announced};
 use platform::{locked, wall_ms};
 use proto::text::{count, format_size};
-use schema::rows::{AlertTarget, IncidentLog, ProcedureStage};
+use schema::rows::{AlertTarget, DownCause, IncidentLog, ProcedureStage};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -47,6 +47,11 @@ struct Stored {
 
 fn read(state: &MetaState, term: Option<u64>) -> Stored {
     let mut work = PlannedWork { raising_since_ms: state.raising_copies_since(), ..PlannedWork::default() };
+    for node in state.nodes().values() {
+        if node.down.is_some_and(|down| down.cause() == DownCause::Stopped) {
+            work.stopped.insert(node.name.clone());
+        }
+    }
     for job in procedure::running(state) {
         if job.stage() == ProcedureStage::Away {
             // A fire drill crashes its nodes without a maintenance.

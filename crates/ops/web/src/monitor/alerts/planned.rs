@@ -14,12 +14,16 @@ pub(super) const RESYNC_TIME: Duration = Duration::from_mins(30);
 const MOUNT_TIME: Duration = Duration::from_mins(5);
 /// The time for which a shutdown's job waits for the hosts.
 const SHUTDOWN_TIME: Duration = Duration::from_mins(20);
+/// The time between stopping a drained node and `node remove`.
+const REMOVAL_TIME: Duration = Duration::from_mins(30);
 
 /// The work that is in progress.
 #[derive(Clone, Debug, Default)]
 pub struct PlannedWork {
     /// The names of the nodes that may stop.
     pub nodes: BTreeSet<String>,
+    /// The names of the nodes that were stopped cleanly. [`Self::with_maintenance`] keeps only the drained ones.
+    pub stopped: BTreeSet<String>,
     /// Whether a job has told all hosts to shut down, and waits for their return.
     pub is_shutdown: bool,
     /// Since when (Unix ms) volumes have been degraded only because their number of copies was raised.
@@ -44,6 +48,9 @@ impl PlannedWork {
         for node in sample.nodes.iter().filter_map(|one| one.node.as_ref()) {
             if node.maintenance_since_ms.is_some_and(is_recent) {
                 self.nodes.insert(node.name.clone());
+            }
+            if !node.draining || node.replicas > 0 {
+                self.stopped.remove(&node.name);
             }
         }
         self.raising_since_ms = self.raising_since_ms.filter(|since| is_recent(*since));
@@ -72,6 +79,7 @@ impl PlannedWork {
             {
                 Expected::DuringWork
             }
+            codes::NODE_DOWN if self.stopped.contains(&problem.node) => Expected::For(REMOVAL_TIME),
             codes::DRIVE_DOWN | codes::DRIVE_NOT_SERVING if may_stop => Expected::For(MOUNT_TIME),
             codes::NODE_UNREPORTED | codes::NODE_PROBLEM if is_working => Expected::For(MOUNT_TIME),
             codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY | codes::REPLICA_UNCOMPARED if is_working => {

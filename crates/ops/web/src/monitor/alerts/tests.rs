@@ -306,6 +306,23 @@ fn a_forgotten_maintenance_is_announced() {
 }
 
 #[test]
+fn a_drained_node_may_be_stopped_until_its_removal_is_overdue() {
+    for (stopped, draining, replicas, is_planned) in
+        [("n2", true, 0, true), ("n2", true, 1, false), ("n2", false, 0, false), ("n3", true, 0, false)]
+    {
+        let node = Node { name: "n2".into(), draining, replicas, ..Node::default() };
+        let nodes = vec![NodeSample { node: Some(node), ..NodeSample::default() }];
+        let sample = ClusterSample { nodes, ..ClusterSample::default() };
+        let work = PlannedWork { stopped: [stopped.into()].into(), ..PlannedWork::default() };
+        let mut scene = Scene { work: work.with_maintenance(&sample), ..Scene::new() };
+        if is_planned {
+            assert_eq!(scene.run(1800, "NODE_DOWN/n2"), "");
+        }
+        assert_eq!(scene.run(20, "NODE_DOWN/n2"), "opened NODE_DOWN/n2");
+    }
+}
+
+#[test]
 fn raising_the_copies_is_silent_until_it_takes_too_long() {
     let mut scene = Scene::new();
     for (hours, news) in [(11, ""), (13, "opened VOLUME_DEGRADED")] {
