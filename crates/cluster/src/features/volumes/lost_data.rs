@@ -7,9 +7,10 @@ use crate::state::MetaState;
 use errors::health_codes;
 use proto::control::damage::BadRun;
 use proto::limits::BLOCK;
+use proto::names::project_of;
 use proto::text::{abbreviate, count, format_date, format_minute, format_size, list, text_if};
 use proto::{BranchId, VolumeId};
-use schema::v1::{Health, HealthCheck, LostData, LostRange, ProblemSubject};
+use schema::v1::{Health, HealthCheck, LostData, LostRange, ProblemSubject, Relative, SnapshotPurpose};
 use std::collections::BTreeSet;
 
 /// The number of ranges that a sentence names.
@@ -33,11 +34,9 @@ pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
         rewind_points: state.history(id).filter(|(key, _)| state.is_view_damaged(*key)).count() as u64,
         advice: String::new(),
     };
-    lost.advice = match lost.snapshots.first() {
+    lost.advice = match snapshot_advice(state, id) {
         _ if !lost.ranges.is_empty() => way_back(view, id),
-        Some(first) => {
-            format!("snapshots cannot be repaired, so delete each one: blockctl snapshot delete {first}")
-        }
+        Some(advice) => advice,
         None if lost.rewind_points > 0 => {
             "the volume itself is readable, and the points expire by themselves".to_owned()
         }
@@ -53,6 +52,40 @@ pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
             format!("start the nodes that are down, which may have a copy; otherwise {}", lost.advice);
     }
     Some(lost)
+}
+
+/// Says what to do about one of the volume's damaged snapshots. The users' own come first, because they are errors.
+fn snapshot_advice(state: &MetaState, id: VolumeId) -> Option<String> {
+    let damaged = state.snapshots_of(id).filter(|(key, _)| state.is_view_damaged(*key));
+    let (key, row) = damaged
+        .min_by_key(|(_, row)| (!row.purpose().uses_quota(), row.purpose() != SnapshotPurpose::Safety))?;
+    let name = state.snapshot_name(key.0, key.1);
+    // The members of the volume's project read this text too.
+    let clones = Vec::from_iter(state.clones_of(key).into_iter().map(|clone| {
+        let is_foreign = project_of(&clone.name) != project_of(&name);
+        let shown = if is_foreign { Relative::outside_project() } else { clone };
+        shown.to_string()
+    }));
+    let obstacle = if row.purpose() == SnapshotPurpose::Safety {
+        "may be the only copy of the writes that were undone, so keep it while you might need them".to_owned()
+    } else if !clones.is_empty() {
+        format!("must stay until its clones are flattened or purged: {}", abbreviate(&clones))
+    } else if let Some(until_ms) = row.protected_until(state.header().clock.wall_ms(), state.uptime_ms()) {
+        format!("is protected until {}", format_date(until_ms))
+    } else if row.purpose() == SnapshotPurpose::Backup {
+        "is deleted automatically once no backup needs it".to_owned()
+    } else {
+        return Some(format!(
+            "snapshots cannot be repaired, but their other blocks are readable; copy what you need, and then run: \
+             blockctl snapshot delete {name}"
+        ));
+    };
+    Some(format!("the volume itself is readable; {name} {obstacle}; see blockctl snapshot show {name}"))
+}
+
+/// Returns the end of the advice for a volume without a recent intact state.
+pub(super) fn other_options(name: &str) -> String {
+    format!("; for other options, run: blockctl volume recover {name}")
 }
 
 /// Converts the selected runs and regions to byte ranges, and joins those that touch. The regions come first.
@@ -115,7 +148,8 @@ fn way_back(view: &View, id: VolumeId) -> String {
         (None, None) => {
             return format!(
                 "rewrite or discard the affected files in the guest, because no recent snapshot, minute or backup is \
-                 intact; for other options, run: blockctl volume recover {name}"
+                 intact{}",
+                other_options(name)
             );
         }
     };

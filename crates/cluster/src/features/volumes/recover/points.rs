@@ -5,7 +5,7 @@ use crate::core::commands::validate::check_volume_name;
 use crate::features::backups::context::BackupContext;
 use crate::features::backups::order::Found;
 use crate::features::backups::recovery::{Candidates, candidates, repository_of_predecessor};
-use crate::features::volumes::lost_data::abbreviate_ranges;
+use crate::features::volumes::lost_data::{abbreviate_ranges, other_options};
 use crate::features::volumes::status::{note_suspect_drives, volume_view};
 use crate::registry::View;
 use crate::state::MetaState;
@@ -161,7 +161,9 @@ fn diagnose(view: &View, id: VolumeId) -> Vec<String> {
         ));
     } else if let Some(lost) = volume.lost_data.as_ref().filter(|_| is_damaged) {
         findings.push(format!("It has lost data: {}", abbreviate_ranges(&lost.ranges)));
-        findings.push(format!("To get it back, {}", lost.advice));
+        // This response is the list of the other options.
+        let advice = lost.advice.trim_end_matches(other_options(name).as_str());
+        findings.push(format!("To end the error, {advice}"));
     } else if volume.unhealthy_chunks > 0 {
         findings.push("It is degraded but has all its data, so this needs no restore".into());
     }

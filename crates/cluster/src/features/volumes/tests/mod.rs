@@ -6,6 +6,7 @@ mod copies;
 mod flatten;
 mod giving_way;
 mod imports;
+mod lost_data;
 mod shrink;
 mod space;
 mod trash;
