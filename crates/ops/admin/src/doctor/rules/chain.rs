@@ -71,6 +71,8 @@ fn sort_by_severity(findings: &mut [Finding]) {
             finding.rank,
             Reverse(finding.severity),
             finding.area,
+            // Current data matters more than earlier states.
+            finding.code == health_codes::SNAPSHOT_DAMAGED,
         )
     });
 }

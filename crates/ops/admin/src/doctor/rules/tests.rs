@@ -739,6 +739,14 @@ fn the_signs_of_one_fault_have_one_root() {
 }
 
 #[test]
+fn lost_current_data_comes_before_a_damaged_snapshot() {
+    let mut evidence = healthy();
+    evidence.add_about(Health::Err, "SNAPSHOT_DAMAGED", ProblemSubject::of_volume("a"));
+    evidence.add_about(Health::Err, "VOLUME_DAMAGED", ProblemSubject::of_volume("b"));
+    assert_eq!(evidence.chain(), ["VOLUME_DAMAGED/b", "SNAPSHOT_DAMAGED/a"]);
+}
+
+#[test]
 fn no_certificate_is_blamed_for_the_date_of_the_leader() {
     let mut evidence = healthy();
     evidence.add_about(Health::Warn, "CERTIFICATE_EXPIRING", ProblemSubject::of_node(NodeId(2)));
