@@ -5,6 +5,7 @@ use super::status::cluster_view;
 use crate::core::calls::call::{Call, Result};
 use crate::registry::{Registry, View};
 use crate::state::MetaState;
+use errors::health_codes::{SNAPSHOT_DAMAGED, VOLUME_DAMAGED};
 use schema::{rpc, v1};
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
@@ -19,9 +20,14 @@ fn status(view: &View, call: &Call, _: v1::StatusRequest) -> Result<v1::ClusterS
     Ok(status)
 }
 
-/// Counts only the caller's volumes, and removes the checks, whose texts name the volumes of all projects.
+/// Counts only the caller's volumes, and keeps only the checks about their lost data. The texts of the other checks
+/// name hosts and the volumes of all projects.
 fn limit_to_project(state: &MetaState, call: &Call, status: &mut v1::ClusterStatus) {
-    status.checks.clear();
+    status.checks.retain(|check| {
+        let volume = check.subject.as_ref().and_then(|subject| subject.volume.as_deref());
+        [VOLUME_DAMAGED, SNAPSHOT_DAMAGED].contains(&check.code.as_str())
+            && volume.is_some_and(|name| call.sees(state, name))
+    });
     status.volumes = 0;
     status.volumes_unhealthy = 0;
     status.provisioned = 0;

@@ -30,9 +30,9 @@ impl Observer {
     /// Completes the status of the replicated state, and diagnoses its problems.
     pub async fn status(&self, members: &Members, status: ClusterStatus) -> Result<ClusterStatus, Status> {
         let status = self.add_checks(members, status).await?;
-        // The problems name hosts and the volumes of other projects.
+        // The diagnosis names hosts and the volumes of other projects.
         if crate::access::gate::principal().project().is_some() {
-            return Ok(status);
+            return Ok(admin::doctor::project_status(status));
         }
         let nodes = read(members, rpc::ListNodes).await?.nodes;
         let drives = read(members, rpc::ListDrives).await?.drives;

@@ -17,4 +17,4 @@ pub use gather::{DAEMON_TIMEOUT, Survey, gather};
 pub use redact::redact;
 pub use report::milliseconds;
 pub use rules::diagnose;
-pub use status::{examination_interval, status};
+pub use status::{examination_interval, project_status, status};

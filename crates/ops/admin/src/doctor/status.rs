@@ -71,6 +71,18 @@ pub fn status(evidence: Evidence, earlier: &[NodeExamination]) -> ClusterStatus 
     }
 }
 
+/// Turns the checks that a project's member may see into `problems`, without looking for causes among the hosts.
+#[must_use]
+pub fn project_status(status: ClusterStatus) -> ClusterStatus {
+    let mut findings = Vec::from_iter(status.checks.iter().map(rules::convert));
+    rules::arrange(&Evidence::default(), &mut findings);
+    ClusterStatus {
+        checks: findings.iter().map(short_form).collect(),
+        problems: findings.into_iter().map(|finding| finding.message).collect(),
+        ..status
+    }
+}
+
 /// Adds the facts that `doctor` would ask the daemons for, and removes the tests that are outdated.
 fn complete(mut evidence: Evidence) -> Evidence {
     evidence.now_ms = evidence.sample.time_ms;

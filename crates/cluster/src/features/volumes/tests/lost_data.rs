@@ -2,14 +2,16 @@
 
 use crate::Request;
 use crate::stored::DamageSet;
-use crate::testing::fleet::Fleet;
+use crate::testing::fleet::{Fleet, user};
 use crate::testing::message_of;
 use crate::testing::requests::{
-    clone_request, delete_request, delete_snapshot_request, purge_request, snapshot_request,
+    clone_message, clone_request, delete_request, delete_snapshot_request, purge_request, snapshot_request,
     snapshot_request_for,
 };
 use proto::control::damage::BadRun;
 use proto::{BlockRange, BranchId, ChunkIndex, Generation};
+use schema::roles::Role;
+use schema::rows::Owner;
 use schema::{rpc, v1};
 
 /// Loses a block in all snapshots of a volume, and with `is_current` in its current contents too.
@@ -42,6 +44,27 @@ fn deletion_is_advised_neither_for_a_parent_nor_for_a_safety_snapshot() {
     fleet.code(delete_snapshot_request("v", "bad")).unwrap();
     let advice = snapshot_advice(&mut fleet, "v");
     assert!(advice.contains("v@undone may be the only copy") && !advice.contains("delete"), "{advice}");
+}
+
+#[test]
+fn a_member_sees_the_losses_of_its_project_and_no_foreign_name() {
+    let mut fleet = Fleet::new(3);
+    for project in ["lab", "zebra"] {
+        fleet.define(Owner::Project, project, "").unwrap();
+    }
+    fleet.ready("lab/db", 16);
+    fleet.code(snapshot_request("lab/db", "s")).unwrap();
+    fleet.code(Request::new(rpc::CloneVolume, clone_message("lab/db", Some("s"), "zebra/c"))).unwrap();
+    fleet.settle(20);
+    for (is_current, code) in [(true, "VOLUME_DAMAGED"), (false, "SNAPSHOT_DAMAGED")] {
+        fleet.caller = None;
+        lose(&mut fleet, "zebra/c", true);
+        lose(&mut fleet, "lab/db", is_current);
+        fleet.caller = Some(user(Role::Admin, Some("lab")));
+        let checks = fleet.status().checks;
+        assert!(checks.len() == 1 && checks[0].code == code, "{checks:?}");
+        assert!(!format!("{checks:?}").contains("zebra"), "{checks:?}");
+    }
 }
 
 #[test]

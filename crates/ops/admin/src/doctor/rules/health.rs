@@ -151,7 +151,7 @@ fn object_of(check: &HealthCheck) -> Option<&str> {
     }
 }
 
-fn convert(check: &HealthCheck) -> Finding {
+pub fn convert(check: &HealthCheck) -> Finding {
     let (area, rank) = classify(&check.code);
     let severity = if check.health() == Health::Err { Grade::Error } else { Grade::Warning };
     let mut finding = Finding::new(area, &check.code, check.text.clone())

@@ -22,6 +22,7 @@ use super::evidence::Evidence;
 use super::report::{Finding, Report};
 
 pub(super) use chain::arrange;
+pub(super) use health::convert;
 pub(super) use links::SLOW_LINK_SECONDS;
 
 /// Applies all rules.

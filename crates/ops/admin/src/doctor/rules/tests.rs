@@ -747,6 +747,14 @@ fn lost_current_data_comes_before_a_damaged_snapshot() {
 }
 
 #[test]
+fn the_checks_of_a_project_become_its_problems() {
+    let mut evidence = healthy();
+    evidence.add_about(Health::Err, "VOLUME_DAMAGED", ProblemSubject::of_volume("lab/db"));
+    let problems = crate::doctor::project_status(evidence.sample.status.unwrap()).problems;
+    assert_eq!(Vec::from_iter(problems.into_iter().map(|problem| problem.key)), ["VOLUME_DAMAGED/lab/db"]);
+}
+
+#[test]
 fn no_certificate_is_blamed_for_the_date_of_the_leader() {
     let mut evidence = healthy();
     evidence.add_about(Health::Warn, "CERTIFICATE_EXPIRING", ProblemSubject::of_node(NodeId(2)));
