@@ -189,6 +189,11 @@ health_codes! {
     /// drill's volume, or when `blockctl job list` no longer shows the drill.
     FIRE_DRILL_FAILED "A fire drill has found wrong data"
 
+    /// Every request of a connected guest fails, because the volume may differ from what the guest has seen. Its replicas
+    /// may have lost unflushed writes, or the volume was used elsewhere, rolled back or deleted. Restart the guest, or stop
+    /// it if it has been replaced. The error ends when the guest disconnects.
+    GUEST_FENCED "A guest gets only I/O errors"
+
     /// blockd waits 10 ms or more for a CPU whenever it has work. That delays every volume with a replica on the host,
     /// and is not held against its drives or links. Move guests away, stop the process that takes the CPUs, or raise a
     /// CPU limit on blockd. If all hosts are equally busy, this is reported only as the cause of another problem.

@@ -12183,6 +12183,9 @@ pub struct NodeReport {
     /// The connection to the metad leader, if it works. Only `connected`, `loss_ratio` and `lossy_reports` are set.
     #[prost(message, optional, tag = "552")]
     pub leader_link: ::core::option::Option<LinkActivity>,
+    /// The volumes and snapshots that a fenced guest is still connected to, sorted by name.
+    #[prost(string, repeated, tag = "553")]
+    pub fenced_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for NodeReport {
     const NAME: &'static str = "NodeReport";

@@ -132,6 +132,7 @@ fn measure(
         shards: status.shards.iter().zip(&previous.shard_cpu).map(shard).collect(),
         shards_after_restart: snapshot.shards_after_restart.into(),
         leader_link: trends.advance_leader_link(member.metad.leader_connection()),
+        fenced_volumes: status.fenced_volumes.iter().cloned().collect(),
         has_problems: health::problems(member, status).iter().any(|one| one.kind() != NodeProblemKind::Drive),
         ..NodeReport::default()
     };

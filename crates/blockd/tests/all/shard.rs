@@ -348,8 +348,10 @@ fn broken_export_fails_requests_until_its_client_closes_the_volume() {
     let mut b = Guest::open(&shard.socket);
     a.write(0, &[1; 4096]);
     assert_eq!([shard.next_event(), shard.next_event()], ["open"; 2]);
+    assert!(shard.status().fenced_volumes.is_empty());
     shard.mail.send(ToShard::Watch(WatchUpdate::Fenced { branch: BranchId(1), epoch: Epoch(2) }));
     assert_eq!([shard.next_event(), shard.next_event()], ["broken"; 2]);
+    assert_eq!(Vec::from_iter(shard.status().fenced_volumes), ["mem"]);
     for guest in [&mut a, &mut b] {
         guest.client.submit(Command::Flush);
         assert!(matches!(guest.next(), ClientEvent::Completed { result: Err(nbd::Errno::Io), .. }));
@@ -359,10 +361,12 @@ fn broken_export_fails_requests_until_its_client_closes_the_volume() {
     let mut reconnected = Guest::open(&shard.socket);
     reconnected.client.submit(Command::Flush);
     assert!(matches!(reconnected.next(), ClientEvent::Completed { result: Err(nbd::Errno::Io), .. }));
+    assert_eq!(Vec::from_iter(shard.status().fenced_volumes), ["mem"]);
     reconnected.client.disconnect();
     reconnected.flush();
     drop(reconnected);
     assert_eq!([shard.next_event(), shard.next_event()], ["broken", "close"]);
+    assert!(shard.status().fenced_volumes.is_empty());
     assert_eq!(Guest::open(&shard.socket).call(Command::Flush), Outcome::Done);
     shard.stop();
 }

@@ -633,6 +633,7 @@ impl<C: StateMachine> Shard<C> {
             shards: vec![shard],
             drives,
             exports,
+            fenced_volumes: self.exports.hub.fenced_volumes(),
             volumes: self.exports.hub.volumes(),
             session_names: self.machine.session_names(),
             attaching,

@@ -5,7 +5,7 @@ use crate::cpu_waits::CpuWaits;
 use crate::export::statistics::Series;
 use node::{DriveState, PendingAttachment};
 use proto::{BranchId, DriveId, NodeId, Time};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The load of one shard.
@@ -34,6 +34,7 @@ impl Status {
         self.drives.extend(other.drives);
         self.exports = merge_by_name(self.exports, other.exports, |export| &export.volume, add_exports);
         self.volumes = merge_by_name(self.volumes, other.volumes, |series| &series.volume, current_series);
+        self.fenced_volumes.extend(other.fenced_volumes);
         self.session_names.extend(other.session_names);
         self.attaching.extend(other.attaching);
         self.clients += other.clients;
@@ -101,6 +102,8 @@ pub struct Status {
     pub drives: Vec<DriveStatus>,
     /// The volumes that clients have open or are opening.
     pub exports: Vec<ExportStatus>,
+    /// The volumes that a fenced guest is still connected to.
+    pub fenced_volumes: BTreeSet<String>,
     /// The statistics of the volumes that clients have open, or had recently.
     pub volumes: Vec<Series>,
     /// The names of the volumes that have a session on this node.

@@ -19,9 +19,9 @@ use crate::to_control::ToControl;
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::qos::LimitsUpdate;
-use proto::{ExportId, Geometry, Map, Ticket, Time, VolumeId};
+use proto::{ExportId, Geometry, Map, ReaderPurpose, Ticket, Time, VolumeId};
 use slab::Slab;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use volume::{GuestOp, GuestRequest};
 
@@ -591,6 +591,16 @@ impl Hub {
             }
         }
         all.into_values().collect()
+    }
+
+    /// Returns the volumes that a fenced guest is connected to. Other readers, such as backups, report their own failures.
+    #[must_use]
+    pub fn fenced_volumes(&self) -> BTreeSet<String> {
+        self.exports
+            .values()
+            .filter(|entry| matches!(entry.phase, Phase::Broken) && entry.key.purpose == ReaderPurpose::Guest)
+            .filter_map(|entry| Some(self.statistics[entry.series?].volume.clone()))
+            .collect()
     }
 
     /// Returns the statistics of the volumes that are open or were recently, sorted by name.

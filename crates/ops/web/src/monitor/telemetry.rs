@@ -2,8 +2,8 @@
 
 use api::telemetry::RateSum;
 use api::v1::{
-    ClusterSample, DeviceHealth, Drive, DriveActivity, DriveSample, HealthCheck, IoTotals, Node, NodeReport,
-    NodeSample, ProblemSubject, ReportResponse, SpaceReport, VolumeSample,
+    ClusterSample, DeviceHealth, Drive, DriveActivity, DriveSample, Health, HealthCheck, IoTotals, Node,
+    NodeReport, NodeSample, ProblemSubject, ReportResponse, SpaceReport, VolumeSample,
 };
 use errors::health_codes;
 use proto::DriveId;
@@ -172,6 +172,7 @@ impl Telemetry {
         let mut checks = Vec::new();
         for (node, name) in names {
             let Some(Received { report, .. }) = self.current(node, now) else { continue };
+            checks.extend(report.fenced_volumes.iter().map(|volume| fence_check(name, volume)));
             for drive in &report.drives {
                 checks.extend(retry_check(name, drive));
                 let Some(health) = &drive.health else { continue };
@@ -183,6 +184,18 @@ impl Telemetry {
             checks.extend(check.map(|check| check.about(ProblemSubject::of_node(proto::NodeId(node)))));
         }
         checks
+    }
+}
+
+/// Returns the error about a fenced guest that is still connected.
+fn fence_check(node: &str, volume: &str) -> HealthCheck {
+    let text = format!("A guest of volume {volume} on node {node} is fenced, and gets only I/O errors");
+    let action = "restart the guest (stop it, then start it), or only stop it if it already runs elsewhere";
+    HealthCheck {
+        health: Health::Err.into(),
+        instance: Some(format!("{volume} on {node}")),
+        ..HealthCheck::warning(health_codes::GUEST_FENCED, text, action)
+            .about(ProblemSubject::of_volume(volume))
     }
 }
 
@@ -319,6 +332,23 @@ mod tests {
         assert!(needs_space(0, None));
         assert!(!needs_space(2, Some(SpaceReport::default())) && !needs_space(4, None));
         assert!(needs_space(60, None));
+    }
+
+    #[test]
+    fn a_fenced_guest_is_an_error_for_as_long_as_its_node_reports_it() {
+        let mut telemetry = Telemetry::default();
+        let now = Instant::now();
+        let mut checks = |fenced_volumes: Vec<String>| {
+            let report =
+                NodeReport { fenced_volumes, certificate_expires_ms: 365 * DAY_MS, ..Default::default() };
+            telemetry.record(1, report, now);
+            telemetry.checks([(1, "n1")].into_iter(), YEAR, now, 0)
+        };
+        let check = checks(vec!["db".into()]).remove(0);
+        assert_eq!((check.code.as_str(), check.health()), ("GUEST_FENCED", Health::Err));
+        assert!(check.text.contains("volume db on node n1") && check.action.starts_with("restart the guest"));
+        assert_eq!(check.subject, Some(ProblemSubject::of_volume("db")));
+        assert!(checks(Vec::new()).is_empty());
     }
 
     #[test]

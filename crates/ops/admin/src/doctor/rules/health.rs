@@ -102,6 +102,8 @@ fn classify(code: &str) -> (Area, Rank) {
         | health_codes::VOLUME_ON_SLOW_DRIVE
         | health_codes::VOLUME_ON_SLOW_MEDIA => (Area::Volumes, Rank::Advice),
         health_codes::VOLUME_STALLED => (Area::Attachments, Rank::Symptom),
+        // A fence outlasts its cause, and needs its own action.
+        health_codes::GUEST_FENCED => (Area::Attachments, Rank::Independent),
         health_codes::VOLUME_UNAVAILABLE
         | health_codes::VOLUME_BELOW_MIN
         | health_codes::VOLUME_SINGLE_COPY

@@ -755,6 +755,16 @@ fn the_checks_of_a_project_become_its_problems() {
 }
 
 #[test]
+fn a_fenced_guest_is_not_hidden_behind_its_drive() {
+    let mut evidence = healthy();
+    evidence.add_about(Health::Warn, "DRIVE_RETRIED", ProblemSubject::of_drive(DriveId(2)));
+    evidence.add_about(Health::Err, "GUEST_FENCED", ProblemSubject::of_volume("web"));
+    assert_eq!(evidence.confirmed_roots()[0], "GUEST_FENCED/web");
+    evidence.select_volume(1);
+    assert_eq!(evidence.codes()[0], "GUEST_FENCED");
+}
+
+#[test]
 fn no_certificate_is_blamed_for_the_date_of_the_leader() {
     let mut evidence = healthy();
     evidence.add_about(Health::Warn, "CERTIFICATE_EXPIRING", ProblemSubject::of_node(NodeId(2)));

@@ -19,6 +19,7 @@ const SHORTENED: &str = "\nThis message is shortened. Run blockctl status for th
 /// What guests notice of the problems with these codes, worst first.
 const IMPACTS: &[(&[&str], &str)] = &[
     (&[codes::VOLUME_DAMAGED], "Guests get read errors, because data is lost"),
+    (&[codes::GUEST_FENCED], "Some guests get only I/O errors until they are restarted"),
     (&[codes::VOLUME_STALLED], "Guests are waiting for I/O"),
     (
         &[codes::VOLUME_UNAVAILABLE, codes::AWAITING_ABSENT_HOST, codes::VOLUME_FROZEN, codes::KEY_MISSING],
