@@ -26,6 +26,18 @@ async fn read<M: Method>(members: &Members, method: M) -> Result<M::Response, St
     members.call_with(method, Default::default(), Inputs::default()).await
 }
 
+/// Returns the states of all metads.
+fn metad_samples(members: &Members, status: &ClusterStatus) -> Vec<v1::MetadSample> {
+    // Raft misses a voter much sooner than the issuer misses its renewals.
+    let checks = status.checks.iter().filter(|check| check.code == errors::health_codes::METAD_DOWN);
+    let down = Vec::from_iter(checks.filter_map(|check| check.subject.as_ref()?.metad));
+    let sample = |metad: &v1::EnrolledMetad| {
+        let sample = members.issuer.sample_of(metad.clone());
+        v1::MetadSample { up: sample.up && !down.contains(&metad.id), ..sample }
+    };
+    status.metads.iter().map(sample).collect()
+}
+
 impl Observer {
     /// Completes the status of the replicated state, and diagnoses its problems.
     pub async fn status(&self, members: &Members, status: ClusterStatus) -> Result<ClusterStatus, Status> {
@@ -53,7 +65,7 @@ impl Observer {
             .as_ref()
             .map(|tests| (tests.if_current(&nodes), tests.earlier.clone()))
             .unwrap_or_default();
-        let metads = status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect();
+        let metads = metad_samples(members, &status);
         let measured = locked(&self.telemetry).sample(nodes, drives, Instant::now(), wall_ms());
         let roster = members.driver.roster();
         let evidence = Evidence {
@@ -170,7 +182,7 @@ impl Observer {
             time_ms: wall_ms(),
             capacity,
             pools,
-            metads: status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect(),
+            metads: metad_samples(members, &status),
             status: Some(status),
             jobs,
             last_event,
