@@ -205,6 +205,7 @@ const nodeState = (node) => [badge(node.state), node.maintenance && [' ', badge(
 const driveState = (drive) => [
   badge(drive.state),
   drive.smart_passed === false && [' ', badge('failing')],
+  drive.errors && h('small', flagged(true, 'has had errors')),
   downFor(drive),
 ];
 /** @param {LinkedNode} node */
@@ -238,11 +239,11 @@ const lastScrub = ({ last_scrub: scrub }) =>
 /** @param {Api.DriveSample} drive */
 function errors({ errors: counts, bad_blocks: bad, media_errors: media }) {
   const parts = [
-    counts && format.driveErrors(counts),
+    counts && format.count(counts.read + counts.write + counts.checksum, 'error'),
     bad > 0 && format.count(bad, 'bad block'),
     media > 0 && format.count(media, 'media error'),
   ].filter(Boolean);
-  return parts.length ? flagged(true, parts.join(', ')) : muted('None');
+  return parts.length ? parts.map((part) => h('div', flagged(true, String(part)))) : muted('None');
 }
 
 /** @type {Column<LinkedNode>[]} */
