@@ -53,7 +53,12 @@ const FULL_FILE_SYSTEM: &str = r#"
     if ctl status | grep STATE_DIR; then exit 1; fi
     fallocate -l "$(($(df --output=avail -k "$dir" | tail -1) - 10240))KiB" "$dir/ballast"
     for attempt in $(seq 300); do
-        if [ "$(ctl status | grep -c '^ *STATE_DIR_FULL:')" = 4 ]; then ctl status; exit; fi
+        # The node and the first metad share a host, so four daemons have three root causes.
+        if [ "$(ctl status | grep -c '^ *STATE_DIR_FULL:')" = 3 ] &&
+            [ "$(ctl status --format json | grep -o 'STATE_DIR_FULL/[a-z0-9 ]*' | sort -u | wc -l)" = 4 ]; then
+            ctl status
+            exit
+        fi
         sleep 0.2
     done
     exit 1
