@@ -53,7 +53,16 @@ async fn start_at(dir: &Path, id: u64, ip: &str) -> TestMetad {
 async fn start_configured(dir: &Path, id: u64, ip: &str, config: &str) -> TestMetad {
     let text = format!("id = {id}\nstate_dir = 'm{id}'\nadmin_socket = 'm{id}/sock'\naddress = '{ip}:0'\n");
     let config = Config::parse(&(text + config), &dir.join("metad.toml")).unwrap();
-    let host = Host::open(&config).await.unwrap();
+    let started = Instant::now();
+    let host = loop {
+        match Host::open(&config).await {
+            // The aborted tasks of a stopped metad can hold its database for a moment. A real restart ends the process.
+            Err(error) if format!("{error:#}").contains("already open") && started.elapsed() < TIMEOUT => {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            result => break result.unwrap(),
+        }
+    };
     let address = host.address.clone();
     let raft = Box::new(host.raft());
     let database_lock = Box::new(host.database_lock());
@@ -203,7 +212,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
 async fn wait_for_status(all: &[&TestMetad], codes: &[&str], survives: bool) {
     let started = Instant::now();
     loop {
-        let status = leader(all).client().status(v1::StatusRequest {}).await.unwrap().into_inner();
+        let status = all[0].control().call(v1::StatusRequest {}, Rpc::status).await.unwrap();
         let metads: Vec<&str> =
             status.checks.iter().map(|c| c.code.as_str()).filter(|c| c.starts_with("METAD_")).collect();
         if metads == codes && status.survives_one_node == survives {
