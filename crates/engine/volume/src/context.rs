@@ -297,7 +297,10 @@ impl Context {
             let branch = self.branch;
             let epoch = self.epoch;
             let mut watermarks = self.watermarks;
-            if self.peers[drive].watermark_withheld {
+            // The next session would take the watermark as a sign that the drive has kept its flushed writes.
+            let may_have_lost =
+                !self.peers.is_reachable(drive) || self.members.census().has_in_doubt(&self.peers, drive);
+            if self.peers[drive].watermark_withheld || may_have_lost {
                 watermarks.durable = Version::ZERO;
             }
             let scope = Scope { drive: self.peers[drive].id, branch, epoch, watermarks, ..scope };

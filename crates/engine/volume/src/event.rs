@@ -1,5 +1,6 @@
 //! The inputs and outputs of a [`Session`](crate::Session).
 
+use crate::recovery::flushed::FlushProof;
 use crate::request::{GuestError, GuestReply, GuestRequest};
 use proto::control::{JobAssignment, MetaRequest, MetaResponse};
 use proto::message::{DriveHello, Reply, ReplyFrame, RequestFrame};
@@ -210,6 +211,8 @@ pub enum Effect {
     Closed {
         /// Determines whether the node attaches again.
         reason: CloseReason,
+        /// Present if no acknowledged write is unflushed. See [`Session::inherit`](crate::Session::inherit).
+        proof: Option<Box<FlushProof>>,
     },
     /// An occurrence to log.
     Notice(Notice),

@@ -62,5 +62,6 @@ mod steps;
 pub use clone::snapshot_reader::{ReaderEffect, ReaderEvent, SnapshotReader};
 pub use event::{CloseReason, Effect, Event, Leases, Notice, WaitReason};
 pub use keyring::Keyring;
+pub use recovery::flushed::FlushProof;
 pub use request::{Finding, GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 pub use session::Session;

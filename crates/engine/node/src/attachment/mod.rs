@@ -95,6 +95,8 @@ struct Attachment {
     /// The branch and epoch of the latest session that served the open and resuming exports. They may continue only
     /// if no other guest has attached since.
     last_session: Option<(BranchId, Epoch)>,
+    /// Passes from a session that has ended without unflushed writes to the next one.
+    flush_proof: Option<Box<volume::FlushProof>>,
     exports: BTreeMap<ExportId, Export>,
     requests: Requests,
     /// When the last open export closed.
@@ -214,6 +216,7 @@ impl Attachments {
             kind,
             phase: Phase::Attaching(Attaching::new(cx, false)),
             last_session: None,
+            flush_proof: None,
             exports: BTreeMap::new(),
             requests: Requests::default(),
             idle_since: None,

@@ -346,6 +346,9 @@ impl Attachments {
         let session = local.runner.get_mut().expect("a new session is not lent");
         if attachment.has_continuing_exports() {
             session.mark_guests_continuing();
+            if let Some(proof) = attachment.flush_proof.take() {
+                session.inherit(*proof);
+            }
         }
         attachment.keys.ring = attachment.keys.ring.for_branches(keys.as_ref());
         session.unlock(&attachment.keys.ring);
@@ -506,8 +509,9 @@ impl Attachments {
                 local.geometry = geometry;
                 attachment.resize_exports(cx.outbox, geometry);
             }
-            volume::Effect::Closed { reason } => {
+            volume::Effect::Closed { reason, proof } => {
                 let info = local.export_info();
+                attachment.flush_proof = proof;
                 self.on_session_closed(cx, id, info, reason);
             }
             volume::Effect::Notice(notice) => local.on_notice(cx, notice),

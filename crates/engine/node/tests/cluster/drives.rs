@@ -1,6 +1,7 @@
 //! The life of a drive: mounting, confirmation by metad, failure and removal.
 
 use super::*;
+use crate::restarts::with_copies;
 
 #[test]
 fn delete_command_waits_for_the_drive_to_be_mounted() {
@@ -144,6 +145,67 @@ fn retried_drives_do_not_fence_the_guest_while_a_sound_replica_is_absent() {
     wait_healthy(&mut cluster, branch);
     load.check(&mut cluster, 1, 1);
     assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
+}
+
+/// Fails and retries the drive of node 1 under a write to the second block, and returns whether that write succeeds.
+fn write_outlasts_retry(cluster: &mut Cluster) -> bool {
+    cluster.break_drive(1);
+    let write = cluster.submit_write(1, 1, 4096, &[9; 4096]);
+    cluster.run(Span::secs(1));
+    retry_drive(cluster, 1);
+    cluster.wait(1, write, Span::secs(20)).is_ok()
+}
+
+#[test]
+fn retry_of_the_last_in_sync_replica_fences_only_a_guest_with_unflushed_writes() {
+    for (copies, is_flushed) in [(1, true), (1, false), (2, true), (2, false)] {
+        let (mut cluster, _) = with_copies(copies, 1);
+        cluster.kill(2);
+        cluster.run(Span::secs(20));
+        // The first write drops the replica of node 2, which may take long enough for the drive to flush by itself.
+        cluster.write(1, 1, 0, &[2; 4096]);
+        cluster.write(1, 1, 0, &[3; 4096]);
+        if is_flushed {
+            cluster.execute(1, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+        }
+        assert_eq!(write_outlasts_retry(&mut cluster), is_flushed, "{copies} copies");
+        assert_eq!(cluster.is_broken(1), !is_flushed);
+        if is_flushed {
+            assert_eq!(cluster.read(1, 1, 0, 8192), [[3; 4096], [9; 4096]].concat());
+        }
+    }
+}
+
+#[test]
+fn retried_drive_that_has_ignored_a_flush_fences_the_guest() {
+    let (mut cluster, _) = with_copies(1, 1);
+    cluster.run(Span::secs(60));
+    cluster.host(1).media[0].ignore_flushes();
+    cluster.write(1, 1, 0, &[2; 4096]);
+    cluster.execute(1, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+    assert!(!write_outlasts_retry(&mut cluster));
+    assert!(cluster.is_broken(1));
+}
+
+#[test]
+fn guest_outlasts_repeated_doubt_of_all_replicas_until_it_has_an_unflushed_write() {
+    let (mut cluster, _) = with_nodes_and_volume(4, 1);
+    let cut_power = |cluster: &mut Cluster| {
+        (1..=3).for_each(|node| cluster.power_off(node));
+        (1..=3).for_each(|node| cluster.start(node));
+        cluster.run(Span::secs(30));
+    };
+    cluster.open(4, 1, "v");
+    cluster.write(4, 1, 0, &[1; 4096]);
+    // The drives flush by themselves.
+    cluster.run(Span::secs(5));
+    for _ in 0..2 {
+        cut_power(&mut cluster);
+        assert_eq!(cluster.read(4, 1, 0, 4096), [1; 4096]);
+    }
+    cluster.write(4, 1, 0, &[2; 4096]);
+    cut_power(&mut cluster);
+    assert!(cluster.is_broken(1));
 }
 
 #[test]

@@ -9,7 +9,7 @@ const DOWNTIME: Span = Span::millis(200);
 const SLOW_MOUNT: Span = Span::secs(5);
 
 /// Returns three nodes and a volume with replicas on the first of them, open as export 1 on node 1.
-fn with_copies(copies: u8, min_in_sync: u8) -> (Cluster, BranchId) {
+pub(super) fn with_copies(copies: u8, min_in_sync: u8) -> (Cluster, BranchId) {
     let mut cluster = Cluster::new(3);
     cluster.run(Span::millis(300));
     let class = Class { min_in_sync: min_in_sync.into(), ..Class::of_copies(copies) };

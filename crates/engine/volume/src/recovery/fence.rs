@@ -8,6 +8,7 @@
 //! fence or been committed as stale under the new epoch. If a drive restarts or falls into doubt before then,
 //! its report is outdated, and all drives are fenced again under a new fence number.
 
+use super::flushed::FlushProof;
 use super::survivors::Survivors;
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, Table};
@@ -17,7 +18,7 @@ use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::message::{FenceReport, ReportedRun, Request};
 use proto::work::Unit;
-use proto::{ChunkIndex, Incarnation, Refusal, Span, Time};
+use proto::{ChunkIndex, Incarnation, Refusal, Span, Time, Version};
 use std::collections::BTreeSet;
 
 /// The delay after a drive has refused a fence.
@@ -31,6 +32,8 @@ pub(super) struct Fenced {
     pub report: Option<FenceReport>,
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
+    /// The highest version in `runs`.
+    newest: Version,
     /// The replicas that the drive has, in order.
     present: BTreeSet<(ChunkIndex, Incarnation)>,
     /// The replicas received so far. They become `present` only when the report is complete.
@@ -68,6 +71,8 @@ pub(crate) struct Recovery {
     outvoted_from: ChunkIndex,
     /// The guests had the volume open under the previous session.
     guests_continue: bool,
+    /// Present if the previous session has left no unflushed write, and nothing has called that into question.
+    pub proof: Option<FlushProof>,
     /// metad has recorded that unflushed writes may be lost.
     loss_recorded: bool,
     report_loss_after: Time,
@@ -101,6 +106,7 @@ impl Recovery {
         if needed && possible && !cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Fence)) {
             // A lost connection may have left the first part of a report here. The drive sends all of it again.
             self.drives[drive].runs.clear();
+            self.drives[drive].newest = Version::ZERO;
             self.drives[drive].listed.clear();
 
             let number = self.restarts + 1;
@@ -118,11 +124,19 @@ impl Recovery {
             return false;
         }
 
+        let newest = report.runs.iter().map(|run| run.version).fold(self.drives[drive].newest, Version::max);
+        self.drives[drive].newest = newest;
         self.drives[drive].runs.append(&mut report.runs);
         Unit::Chunk.count(report.chunks.len());
         self.drives[drive].listed.extend(std::mem::take(&mut report.chunks));
         if report.more {
             return false;
+        }
+
+        // This cannot wait for the end of recovery, whose rewrites give the drive newer versions.
+        let reported = newest.max(report.watermarks.durable);
+        if self.proof.as_ref().is_some_and(|proof| proof.is_refuted_by(cx.peers[drive].id, reported)) {
+            self.proof = None;
         }
 
         let present = std::mem::take(&mut self.drives[drive].listed);
@@ -202,6 +216,10 @@ impl Recovery {
         // A majority is not enough: a skipped replica may hold a write that the others lack, and be read later.
         cx.peers.drives().for_each(|drive| self.send_fence(cx, drive));
         self.survivors.advance(cx, &self.drives);
+        // Giving up a replica that may be the only complete one always counts as a possible loss.
+        if self.survivors.is_permitted() || cx.attached.loss_accepted {
+            self.proof = None;
+        }
         if cx.members.required_drives().any(|drive| self.report(drive).is_none()) {
             return false;
         }
@@ -292,8 +310,8 @@ impl Recovery {
 
     /// Clears the in-doubt flags of the reconciled drives.
     ///
-    /// If all in-sync replicas of some chunk are in doubt, acknowledged writes may be lost. metad must record
-    /// that first, because no trace of it remains once the flags are cleared.
+    /// If all in-sync replicas of some chunk are in doubt, acknowledged writes may be lost, unless all were flushed.
+    /// metad must record that first, because no trace of it remains once the flags are cleared.
     pub fn end_doubt(&self, cx: &mut Context) -> DoubtOutcome {
         assert!(cx.phase == Phase::EndingDoubt, "doubt would be cleared on replicas that may still differ");
 
@@ -305,6 +323,7 @@ impl Recovery {
 
         // A loss is never recorded under guests that continue.
         let may_have_lost = !self.loss_recorded
+            && (self.proof.is_none() || cx.attached.loss_accepted)
             && cx.members.census().has_chunk_wholly_in_doubt(&cx.peers)
             && !Bug::LossUnrecorded.fires();
 
@@ -322,7 +341,7 @@ impl Recovery {
             return DoubtOutcome::Waiting;
         }
 
-        // Either every chunk was reconciled with a replica that kept its writes, or metad knows of the loss.
+        // Either every chunk was reconciled with a replica that has all acknowledged writes, or metad knows of the loss.
         for drive in in_doubt {
             let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::EndDoubt));
             if cx.peers.is_reachable(drive) && !pending {

@@ -3,6 +3,7 @@
 //! - [`fence`] and [`reconcile`] run once, before a new session serves. They lock out the previous session
 //!   and resolve the writes that it left unfinished.
 //! - [`survivors`] lets them go on without a replica that stays absent after a power failure.
+//! - [`flushed`] lets a guest continue on replicas in doubt if it had no unflushed write.
 //! - [`compare`] finds replicas whose drive has lost flushed writes, after an unclean mount.
 //! - [`resync`] brings a stale or new replica up to date while the session serves.
 //! - [`survey`] finds the empty chunks, for which both of these have nothing to do.
@@ -10,6 +11,7 @@
 
 pub(crate) mod compare;
 pub(crate) mod fence;
+pub(crate) mod flushed;
 pub(crate) mod reconcile;
 pub(crate) mod repair;
 pub(crate) mod resync;

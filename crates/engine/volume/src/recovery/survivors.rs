@@ -49,6 +49,11 @@ pub(crate) struct Survivors {
 }
 
 impl Survivors {
+    /// Whether metad lets the session go on without the absent replicas.
+    pub fn is_permitted(&self) -> bool {
+        self.permitted
+    }
+
     /// Whether enough of the chunk's survivors agree to drop its absent replicas.
     pub fn agree(&self, cx: &Context, index: ChunkIndex) -> bool {
         let Some(&agreed) = self.agreed.get(&index) else { return false };

@@ -41,6 +41,7 @@ use crate::lifecycle::seal::Seal;
 use crate::membership::failure_detector::FailureDetector;
 use crate::recovery::compare::Comparer;
 use crate::recovery::fence::Recovery;
+use crate::recovery::flushed::FlushProof;
 use crate::recovery::reconcile::Reconciler;
 use crate::recovery::repair::Repairs;
 use crate::recovery::resync::Resync;
@@ -135,6 +136,12 @@ impl Session {
     /// [`CloseReason::PossibleDataLoss`] instead of serving.
     pub fn mark_guests_continuing(&mut self) {
         self.recovery.mark_guests_continuing();
+    }
+
+    /// Takes the proof from an earlier session's [`Effect::Closed`], so that guests can continue on replicas in doubt.
+    /// Call this before the first event. The proof is ignored if another session may have run in between.
+    pub fn inherit(&mut self, proof: FlushProof) {
+        self.recovery.proof = proof.directly_precedes(&self.cx).then_some(proof);
     }
 
     /// Takes the keys that the session needs from `keys`. Until it has all of them, it serves no guest's data and runs

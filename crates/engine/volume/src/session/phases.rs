@@ -6,6 +6,7 @@ use crate::event::{CloseReason, Effect, Notice};
 use crate::lifecycle::close::{CloseAction, Closer};
 use crate::lifecycle::seal;
 use crate::recovery::fence::DoubtOutcome;
+use crate::recovery::flushed::FlushProof;
 use crate::recovery::reconcile::Reconciler;
 use crate::recovery::resync::Step;
 use crate::rpc::MetaPurpose;
@@ -169,6 +170,11 @@ impl Session {
         if self.cx.phase == Phase::Closed {
             return;
         }
+        // Durable acknowledgements may not have reached the watermark yet.
+        self.flusher.raise_durable(&mut self.cx, &self.window);
+        let inherited = self.recovery.proof.take();
+        let proof = FlushProof::at_end(&self.cx, &self.window, inherited).map(Box::new);
+
         self.requests.fail_all(&mut self.cx);
         self.reads = Default::default();
         self.backlog.clear();
@@ -181,6 +187,6 @@ impl Session {
         self.wait_state.clear();
         self.cx.rpc.clear();
         self.cx.enter(Phase::Closed);
-        self.cx.emit(Effect::Closed { reason });
+        self.cx.emit(Effect::Closed { reason, proof });
     }
 }

@@ -302,7 +302,7 @@ impl World {
                 Effect::Complete { ticket, result } => self.history.completed(ticket, result),
                 Effect::Meta { token, request } => self.meta_requests.push_back((host_id, token, *request)),
                 Effect::Opened { .. } => self.history.started_serving(self.hosts[host_id].epoch),
-                Effect::Closed { reason } => self.closed(host_id, reason),
+                Effect::Closed { reason, .. } => self.closed(host_id, reason),
                 Effect::Resized { .. } => {}
                 Effect::Notice(notice) => self.hosts[host_id].notices.push(notice),
             }
