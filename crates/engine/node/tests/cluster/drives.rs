@@ -147,13 +147,17 @@ fn retried_drives_do_not_fence_the_guest_while_a_sound_replica_is_absent() {
     assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
 }
 
+/// Long enough for idle drives to flush by themselves, and then to store the durable watermark.
+const WATERMARK_STORED: Span = Span::secs(10);
+
 /// Fails and retries the drive of node 1 under a write to the second block, and returns whether that write succeeds.
-fn write_outlasts_retry(cluster: &mut Cluster) -> bool {
+/// `guest` is the number of both the guest's node and its export.
+fn write_outlasts_retry(cluster: &mut Cluster, guest: u32) -> bool {
     cluster.break_drive(1);
-    let write = cluster.submit_write(1, 1, 4096, &[9; 4096]);
+    let write = cluster.submit_write(guest, guest.into(), 4096, &[9; 4096]);
     cluster.run(Span::secs(1));
     retry_drive(cluster, 1);
-    cluster.wait(1, write, Span::secs(20)).is_ok()
+    cluster.wait(guest.into(), write, Span::secs(20)).is_ok()
 }
 
 #[test]
@@ -166,9 +170,9 @@ fn retry_of_the_last_in_sync_replica_fences_only_a_guest_with_unflushed_writes()
         cluster.write(1, 1, 0, &[2; 4096]);
         cluster.write(1, 1, 0, &[3; 4096]);
         if is_flushed {
-            cluster.execute(1, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+            cluster.run(WATERMARK_STORED);
         }
-        assert_eq!(write_outlasts_retry(&mut cluster), is_flushed, "{copies} copies");
+        assert_eq!(write_outlasts_retry(&mut cluster, 1), is_flushed, "{copies} copies");
         assert_eq!(cluster.is_broken(1), !is_flushed);
         if is_flushed {
             assert_eq!(cluster.read(1, 1, 0, 8192), [[3; 4096], [9; 4096]].concat());
@@ -183,8 +187,44 @@ fn retried_drive_that_has_ignored_a_flush_fences_the_guest() {
     cluster.host(1).media[0].ignore_flushes();
     cluster.write(1, 1, 0, &[2; 4096]);
     cluster.execute(1, 1, GuestOp::Flush, Span::secs(8)).unwrap();
-    assert!(!write_outlasts_retry(&mut cluster));
+    cluster.run(WATERMARK_STORED);
+    assert!(!write_outlasts_retry(&mut cluster, 1));
     assert!(cluster.is_broken(1));
+}
+
+#[test]
+fn guest_that_has_only_read_is_fenced_if_the_drive_loses_an_earlier_sessions_write() {
+    for is_lying in [false, true] {
+        let (mut cluster, _) = with_copies(1, 1);
+        cluster.run(Span::secs(60));
+        if is_lying {
+            cluster.host(1).media[0].ignore_flushes();
+        }
+        cluster.write(1, 1, 0, &[2; 4096]);
+        cluster.close(1, 1);
+        cluster.run(WATERMARK_STORED);
+        cluster.open(2, 2, "v");
+        assert_eq!(cluster.read(2, 2, 0, 4096), [2; 4096]);
+        cluster.run(WATERMARK_STORED);
+        assert_eq!(write_outlasts_retry(&mut cluster, 2), !is_lying);
+    }
+}
+
+#[test]
+fn resynced_replica_spares_its_guest_only_with_a_watermark_from_after_its_promotion() {
+    for has_later_write in [false, true] {
+        let (mut cluster, branch) = with_copies(2, 1);
+        cluster.run(WATERMARK_STORED);
+        cluster.metad.mark_stale(branch, 1);
+        wait_healthy(&mut cluster, branch);
+        cluster.kill(2);
+        cluster.wait_for(Span::secs(60), |cluster| cluster.metad.chunks(branch)[0].in_sync_count() == 1);
+        if has_later_write {
+            cluster.write(1, 1, 0, &[2; 4096]);
+        }
+        cluster.run(WATERMARK_STORED);
+        assert_eq!(write_outlasts_retry(&mut cluster, 1), has_later_write);
+    }
 }
 
 #[test]
@@ -197,8 +237,7 @@ fn guest_outlasts_repeated_doubt_of_all_replicas_until_it_has_an_unflushed_write
     };
     cluster.open(4, 1, "v");
     cluster.write(4, 1, 0, &[1; 4096]);
-    // The drives flush by themselves.
-    cluster.run(Span::secs(5));
+    cluster.run(WATERMARK_STORED);
     for _ in 0..2 {
         cut_power(&mut cluster);
         assert_eq!(cluster.read(4, 1, 0, 4096), [1; 4096]);

@@ -144,10 +144,6 @@ pub(crate) struct WriteWindow {
     unfinished_bytes: usize,
     live_per_chunk: Table<ChunkIndex, u32>,
     last_sent: Table<DriveIx, u64>,
-    /// For each drive, the newest successful operation's write that required it.
-    last_done_on: Table<DriveIx, u64>,
-    /// A write has become done since the end of recovery. Even a failed one counts, because guests can read it.
-    has_changed_volume: bool,
     /// A write may be waiting for space on full drives.
     waits_for_space: bool,
 }
@@ -175,14 +171,6 @@ impl WriteWindow {
 
     pub fn last_done(&self) -> u64 {
         self.last_done
-    }
-
-    pub fn last_done_on(&self, drive: DriveIx) -> u64 {
-        self.last_done_on[drive]
-    }
-
-    pub fn has_changed_volume(&self) -> bool {
-        self.has_changed_volume
     }
 
     /// The newest write that was sent to the drive.
@@ -362,12 +350,6 @@ impl WriteWindow {
         if now_done {
             self.last_done = self.last_done.max(seq);
             self.unfinished_bytes -= bytes;
-            self.has_changed_volume |= !cx.is_recovering();
-        }
-        if op.is_some() {
-            for replica in chunk.replicas(chunk.required) {
-                self.last_done_on[replica.drive] = self.last_done_on[replica.drive].max(seq);
-            }
         }
 
         if now_done || retired { Settled::Progressed(op) } else { Settled::Unchanged }

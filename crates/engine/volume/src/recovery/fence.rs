@@ -18,7 +18,7 @@ use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::message::{FenceReport, ReportedRun, Request};
 use proto::work::Unit;
-use proto::{ChunkIndex, Incarnation, Refusal, Span, Time, Version};
+use proto::{ChunkIndex, Incarnation, Refusal, Span, Time};
 use std::collections::BTreeSet;
 
 /// The delay after a drive has refused a fence.
@@ -32,8 +32,6 @@ pub(super) struct Fenced {
     pub report: Option<FenceReport>,
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
-    /// The highest version in `runs`.
-    newest: Version,
     /// The replicas that the drive has, in order.
     present: BTreeSet<(ChunkIndex, Incarnation)>,
     /// The replicas received so far. They become `present` only when the report is complete.
@@ -106,7 +104,6 @@ impl Recovery {
         if needed && possible && !cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Fence)) {
             // A lost connection may have left the first part of a report here. The drive sends all of it again.
             self.drives[drive].runs.clear();
-            self.drives[drive].newest = Version::ZERO;
             self.drives[drive].listed.clear();
 
             let number = self.restarts + 1;
@@ -124,8 +121,6 @@ impl Recovery {
             return false;
         }
 
-        let newest = report.runs.iter().map(|run| run.version).fold(self.drives[drive].newest, Version::max);
-        self.drives[drive].newest = newest;
         self.drives[drive].runs.append(&mut report.runs);
         Unit::Chunk.count(report.chunks.len());
         self.drives[drive].listed.extend(std::mem::take(&mut report.chunks));
@@ -133,9 +128,7 @@ impl Recovery {
             return false;
         }
 
-        // This cannot wait for the end of recovery, whose rewrites give the drive newer versions.
-        let reported = newest.max(report.watermarks.durable);
-        if self.proof.as_ref().is_some_and(|proof| proof.is_refuted_by(cx.peers[drive].id, reported)) {
+        if self.proof.as_ref().is_some_and(|proof| !proof.holds_for(&report)) {
             self.proof = None;
         }
 

@@ -1,34 +1,43 @@
 //! The proof that replicas in doubt have lost nothing (`docs/internals/consistency.md#guests-that-have-lost-nothing`).
 
+use super::resync::{Resync, Step};
 use crate::context::Context;
 use crate::io::window::WriteWindow;
-use proto::{BranchId, DriveId, Epoch, Version};
-use std::collections::BTreeMap;
+use proto::message::FenceReport;
+use proto::{BranchId, Epoch, Version};
 
 /// States that all acknowledged writes of a branch were flushed on its in-sync replicas when a session ended.
 #[derive(Clone, Debug)]
 pub struct FlushProof {
     branch: BranchId,
     epoch: Epoch,
-    /// The newest acknowledged write on each drive. It exposes a drive that has confirmed flushes falsely.
-    newest: BTreeMap<DriveId, Version>,
+    /// No drive was sent a durable watermark this high before it had flushed all its writes and resynced data.
+    watermark: Version,
 }
 
 impl FlushProof {
     /// Returns the proof for a session that is ending, unless a write may be unflushed.
-    pub(crate) fn at_end(cx: &Context, window: &WriteWindow, inherited: Option<Self>) -> Option<Self> {
-        // A session that only reads never flushes, so its durable watermark says nothing.
-        let began_flushed = inherited.is_some() || (cx.attached.clean && !cx.is_recovering());
-        let is_unchanged = began_flushed && !window.has_changed_volume();
-        if !is_unchanged && cx.watermarks().durable < window.version(window.last_done()) {
+    pub(crate) fn at_end(
+        cx: &Context,
+        window: &WriteWindow,
+        resync: &Resync,
+        inherited: Option<Self>,
+    ) -> Option<Self> {
+        // No guest has seen the writes of an unfinished recovery.
+        if cx.is_recovering() {
+            return inherited.map(|proof| FlushProof { epoch: cx.epoch, ..proof });
+        }
+        // Raft may already list the target as in-sync, and no watermark vouches for its copy.
+        if resync.attempts().any(|attempt| attempt.step == Step::Proposed) {
             return None;
         }
 
-        let mut newest = inherited.map(|proof| proof.newest).unwrap_or_default();
-        for drive in cx.peers.drives().filter(|&drive| window.last_done_on(drive) > 0) {
-            newest.insert(cx.peers[drive].id, window.version(window.last_done_on(drive)));
-        }
-        Some(FlushProof { branch: cx.branch, epoch: cx.epoch, newest })
+        // A resync target receives the watermark before its data, so only a higher one says anything about it.
+        let last_done = window.version(window.last_done());
+        let promoted_at = resync.promoted_at();
+        let watermark = if last_done > promoted_at { last_done } else { promoted_at.next() };
+        let durable = cx.watermarks().durable;
+        (durable >= watermark).then_some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark })
     }
 
     /// Whether no other session can have written between the proof and the session of `cx`.
@@ -36,8 +45,10 @@ impl FlushProof {
         self.branch == cx.branch && self.epoch.next() == Some(cx.epoch)
     }
 
-    /// Whether a drive that knows of nothing newer than `reported` has lost a flushed write.
-    pub(crate) fn is_refuted_by(&self, drive: DriveId, reported: Version) -> bool {
-        self.newest.get(&drive).is_some_and(|&newest| reported < newest)
+    /// Whether the drive that sent this report has kept its data, even if it confirms flushes falsely.
+    ///
+    /// The versions of the reported extents would not show that, because writes reach the journal in any order.
+    pub(crate) fn holds_for(&self, report: &FenceReport) -> bool {
+        !report.in_doubt || report.watermarks.durable >= self.watermark
     }
 }

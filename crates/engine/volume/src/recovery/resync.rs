@@ -31,7 +31,9 @@ use proto::bugs::Bug;
 use proto::control::ChangeCause;
 use proto::limits::LEASE_HOLDER_VALIDITY;
 use proto::message::{self, ChunkRecord, Request};
-use proto::{ChunkIndex, ConfigNumber, MemberState, ProcessNumber, Refusal, ReplicaLocation, Span, Time};
+use proto::{
+    ChunkIndex, ConfigNumber, MemberState, ProcessNumber, Refusal, ReplicaLocation, Span, Time, Version,
+};
 use std::collections::BTreeMap;
 
 /// The most attempts that compare or copy at once. Their targets pace the copying, so guest requests do not lower this.
@@ -183,6 +185,7 @@ pub(crate) struct Resync {
     old_leases_end: Time,
     attempts: BTreeMap<ChunkIndex, Attempt>,
     last_number: u64,
+    promoted_at: Version,
     /// Whether finished attempts are promoted in this round, and when their wait for others ends.
     is_promoting: bool,
     gather_until: Option<Time>,
@@ -207,6 +210,11 @@ impl Resync {
 
     pub fn attempts(&self) -> impl Iterator<Item = &Attempt> {
         self.attempts.values()
+    }
+
+    /// The durable watermark at the time of the latest promotion, or `ZERO`.
+    pub fn promoted_at(&self) -> Version {
+        self.promoted_at
     }
 
     pub fn is_active(&self) -> bool {
@@ -643,6 +651,7 @@ impl Resync {
             && location == attempt.location
             && state != MemberState::Stale
         {
+            self.promoted_at = cx.watermarks().durable;
             cx.members.mark_resynced(chunk, attempt.target, attempt.doubt_episode);
             // The resync has compared everything. Another comparison would only pause the chunk's writes.
             if attempt.uncompared_episode == Some(cx.peers[drive].uncompared_episode) {

@@ -170,10 +170,8 @@ impl Session {
         if self.cx.phase == Phase::Closed {
             return;
         }
-        // Durable acknowledgements may not have reached the watermark yet.
-        self.flusher.raise_durable(&mut self.cx, &self.window);
         let inherited = self.recovery.proof.take();
-        let proof = FlushProof::at_end(&self.cx, &self.window, inherited).map(Box::new);
+        let proof = FlushProof::at_end(&self.cx, &self.window, &self.resync, inherited).map(Box::new);
 
         self.requests.fail_all(&mut self.cx);
         self.reads = Default::default();
