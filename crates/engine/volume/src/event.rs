@@ -298,6 +298,8 @@ pub enum Notice {
         /// The number of extents.
         extents: u64,
     },
+    /// All in-sync replicas of a chunk were in doubt, but have lost nothing, so the guests continue.
+    GuestsSpared,
     /// Guest writes were paused for a snapshot, and have resumed.
     WritesPaused {
         /// The generation that was being sealed.

@@ -103,6 +103,9 @@ fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
             info!(volume, %branch, %chunk, block, %drive, "corrupt block repaired from another replica");
         }
         VolumeNotice::Reconciled { extents } => info!(volume, %branch, extents, "replicas reconciled"),
+        VolumeNotice::GuestsSpared => {
+            info!(volume, %branch, "the replicas in doubt have lost no write; the guest continues");
+        }
     }
 }
 

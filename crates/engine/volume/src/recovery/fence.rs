@@ -71,6 +71,8 @@ pub(crate) struct Recovery {
     guests_continue: bool,
     /// Present if the previous session has left no unflushed write, and nothing has called that into question.
     pub proof: Option<FlushProof>,
+    /// The guests continue only because of the proof.
+    pub has_spared_guests: bool,
     /// metad has recorded that unflushed writes may be lost.
     loss_recorded: bool,
     report_loss_after: Time,
@@ -305,7 +307,7 @@ impl Recovery {
     ///
     /// If all in-sync replicas of some chunk are in doubt, acknowledged writes may be lost, unless all were flushed.
     /// metad must record that first, because no trace of it remains once the flags are cleared.
-    pub fn end_doubt(&self, cx: &mut Context) -> DoubtOutcome {
+    pub fn end_doubt(&mut self, cx: &mut Context) -> DoubtOutcome {
         assert!(cx.phase == Phase::EndingDoubt, "doubt would be cleared on replicas that may still differ");
 
         let in_doubt: Vec<DriveIx> =
@@ -315,10 +317,10 @@ impl Recovery {
         }
 
         // A loss is never recorded under guests that continue.
-        let may_have_lost = !self.loss_recorded
-            && (self.proof.is_none() || cx.attached.loss_accepted)
-            && cx.members.census().has_chunk_wholly_in_doubt(&cx.peers)
-            && !Bug::LossUnrecorded.fires();
+        let is_proven = self.proof.is_some() && !cx.attached.loss_accepted;
+        let needs_proof = !self.loss_recorded && cx.members.census().has_chunk_wholly_in_doubt(&cx.peers);
+        let may_have_lost = needs_proof && !is_proven && !Bug::LossUnrecorded.fires();
+        self.has_spared_guests |= needs_proof && is_proven;
 
         // A running guest believes that its writes exist, and its next flush would confirm that. A new guest merely
         // sees a disk after a power loss.

@@ -77,6 +77,9 @@ impl Session {
         if reconciler.rewritten() > 0 {
             cx.notice(Notice::Reconciled { extents: reconciler.rewritten() });
         }
+        if self.recovery.has_spared_guests {
+            cx.notice(Notice::GuestsSpared);
+        }
 
         // Configurations and watermarks are announced only while serving, so the phase changes first.
         cx.enter(Phase::Serving);
