@@ -104,6 +104,7 @@ impl Checker {
                 state.pending_loss.push(span);
                 state.loss_permitted_at = now;
             }
+            Entry::LossRuledOut { volume } => self.volume(volume).pending_loss.clear(),
             Entry::SnapshotRequested { snapshot } => drop(self.snapshots.insert(snapshot, self.now)),
             Entry::SnapshotCreated { snapshot, volumes } => return self.snapshot_created(snapshot, &volumes),
             Entry::InitialValues { volume, values } => return self.set_initial_values(volume, &values),

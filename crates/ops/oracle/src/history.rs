@@ -160,6 +160,11 @@ pub enum Entry {
         /// Whether I/O errors are allowed from now on.
         permitted: bool,
     },
+    /// A client continues without an error, so none of the losses that were permitted may have happened.
+    LossRuledOut {
+        /// The volume that the entry concerns.
+        volume: VolumeNumber,
+    },
 }
 
 /// A complete history, for checking offline.

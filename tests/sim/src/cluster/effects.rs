@@ -57,7 +57,10 @@ impl World {
             Effect::ExportClosed { export } => self.export_closed(host, run_id, export),
             Effect::ExportBroken { export } => self.export_broken(host, run_id, export),
             Effect::ExportResized { export, geometry } => self.export_sized((host, run_id, export), geometry),
-            Effect::ExportContinued { export, point } => self.export_continued(export, point),
+            Effect::ExportContinued { export, point } => {
+                self.withdraw_loss_exemptions(host, point);
+                self.export_continued(export, point);
+            }
             Effect::ExportReconnect { .. } => {}
             Effect::Complete { export, ticket, result } => {
                 self.completed(host, run_id, export, ticket, &result)

@@ -186,9 +186,11 @@ impl World {
 
     /// Notes that Raft has applied a session's report of a possible loss.
     pub fn loss_reported(&mut self, branch: BranchId, epoch: Epoch) {
-        if let Some(outage) = &mut self.blackout.outage
-            && self.metad.session_of(branch).is_some_and(|(current, _)| current == epoch)
-        {
+        if self.metad.session_of(branch).is_none_or(|(current, _)| current != epoch) {
+            return;
+        }
+        self.damage.loss_recorded(branch);
+        if let Some(outage) = &mut self.blackout.outage {
             outage.recorded.insert(branch);
         }
     }

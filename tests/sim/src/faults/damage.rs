@@ -4,10 +4,12 @@
 //! damaged. As long as one in-sync replica of a chunk is undamaged, no acknowledged write may be missing.
 //! Once all are damaged, unflushed writes to the chunk may be lost, and the checker applies only the FLUSH
 //! rule. The same holds if the last undamaged replica is dropped before the damage to the others is noticed,
-//! a triple fault that the design accepts. The exemption ends when a new session starts serving.
+//! a triple fault that the design accepts. The exemption ends when a new client is served. It is withdrawn
+//! unused if an earlier client continues, because blockd thereby claims that nothing was lost.
 
 use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
+use node::ResumePoint;
 use oracle::Entry;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Epoch, Member, Span};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +26,8 @@ pub struct DamageTracker {
     damaged: BTreeMap<ChunkKey, BTreeSet<DriveId>>,
     /// Chunks whose unflushed writes may be lost.
     permitted: BTreeSet<ChunkKey>,
+    /// The branches whose permitted loss Raft has recorded.
+    recorded: BTreeSet<BranchId>,
     /// For each branch, the newest epoch that was observed serving.
     served: BTreeMap<BranchId, Epoch>,
     /// For each chunk, the most recently proposed promotion.
@@ -50,6 +54,11 @@ impl DamageTracker {
     }
     pub fn any_loss_permitted(&self, branch: BranchId) -> bool {
         self.permitted.iter().any(|(permitted, _)| *permitted == branch)
+    }
+    pub fn loss_recorded(&mut self, branch: BranchId) {
+        if self.any_loss_permitted(branch) {
+            self.recorded.insert(branch);
+        }
     }
     pub fn is_damaged(&self, branch: BranchId, chunk: ChunkIndex, drive: DriveId) -> bool {
         self.damaged.get(&(branch, chunk)).is_some_and(|l| l.contains(&drive))
@@ -172,11 +181,38 @@ impl World {
         }
     }
 
+    /// Withdraws the exemptions for a volume whose client continues under the session of `point`.
+    pub fn withdraw_loss_exemptions(&mut self, host: HostIndex, point: ResumePoint) {
+        let ResumePoint::Volume { branch, epoch } = point else { return };
+        let Some(volume_index) = self.volume_of_branch(branch) else { return };
+        // A superseded session knows nothing of later losses.
+        let is_current = self.metad.session_of(branch).is_some_and(|(current, _)| current == epoch)
+            && self.serving_host(branch, epoch) == Some(host);
+        // A migration's target can begin after a recorded loss without being a new client to the checker.
+        if !is_current || !self.damage.any_loss_permitted(branch) || self.damage.recorded.contains(&branch) {
+            return;
+        }
+        self.record(Entry::LossRuledOut { volume: self.volumes[volume_index].number });
+        self.end_loss_exemptions(volume_index);
+
+        // The session does not vouch for faults that have struck since the drives reported.
+        for (chunk, config) in self.metad.configurations(branch) {
+            for location in config.in_sync().map(|member| member.location) {
+                let disks = &self.hosts[index_of(location.node)].disks;
+                if disks.iter().any(|disk| disk.id == location.drive && disk.failing) {
+                    self.damage.mark_damaged((branch, chunk), location.drive);
+                }
+            }
+            self.permit_loss_if_all_damaged(volume_index, branch, chunk, &config);
+        }
+    }
+
     /// Ends the exemptions for a volume, because a new session has reconciled its replicas.
     pub fn end_loss_exemptions(&mut self, volume_index: usize) {
         let Some(branch) = self.branch_of(volume_index) else { return };
         let volume = self.volumes[volume_index].number;
         self.damage.permitted.retain(|(b, _)| *b != branch);
+        self.damage.recorded.remove(&branch);
         self.mark_members_complete(branch);
         self.record(Entry::ErrorsPermitted { volume, permitted: false });
     }

@@ -412,6 +412,10 @@ impl World {
             self.disconnect_device(device);
             return true;
         }
+        // A device that reconnects is a new client to the checker, but its guest has kept running.
+        if is_current && previous.is_some() {
+            self.withdraw_loss_exemptions(host, point);
+        }
         // The checker treats both ends of a migration as one client.
         let is_alone = self.publication_of(volume).is_some_and(|own| own.target().is_none());
         let has_session = matches!(point, ResumePoint::Volume { branch, epoch } if self.session_epoch(host, branch) == Some(epoch));

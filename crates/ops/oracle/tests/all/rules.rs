@@ -92,6 +92,17 @@ fn power_loss_discards_only_unflushed_writes() {
 }
 
 #[test]
+fn a_loss_that_was_ruled_out_excuses_nothing_at_the_next_attach() {
+    let mut log = attached_log();
+    log.write(1, 5, false);
+    log.loss();
+    log.0.push(Entry::LossRuledOut { volume: V });
+    log.attach(2);
+    log.read(2, 0);
+    assert_eq!(log.violation(), Some(Rule::Linearizable));
+}
+
+#[test]
 fn a_lost_write_cannot_reappear() {
     let mut log = attached_log();
     log.write(1, 1, false);
