@@ -124,6 +124,7 @@ bugs! {
         LoneSurvivor = "go on with one of two replicas after both have lost power",
         IgnoreSurvivorsDiffer = "drop an absent replica although a survivor has lost flushed data",
         LossUnrecorded = "end the doubt of all replicas of a chunk without recording the possible loss",
+        ProofDespiteUnflushed = "let a guest continue on replicas in doubt although it had an unflushed write",
         OneDurableAckForAll = "skip the flushes of all drives because one of them is write-through",
     }
     Node {

@@ -72,6 +72,7 @@ counted! {
         SharedCacheSlow = "shared cache slow",
         BadMetadataSector = "bad sector in one copy of a drive's metadata",
         SectorsDestroyed = "sectors in flight destroyed by power loss",
+        DoubtAfterPause = "all replicas in doubt after a pause in the writes",
     }
 }
 
@@ -131,6 +132,7 @@ counted! {
         Map = "block status",
         Unanswered = "requests with unknown outcome",
         NoSpace = "requests failed for lack of space",
+        Spared = "guests spared although all replicas were in doubt",
     }
 }
 

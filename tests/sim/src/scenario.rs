@@ -209,6 +209,7 @@ const COMMON_FAULTS: &[Fault] = &[
     Fault::CleanMove,
     Fault::Takeover,
     Fault::BadMetadataSector,
+    Fault::DoubtAfterPause,
 ];
 
 /// A feature that every scenario must include, regardless of its seed.

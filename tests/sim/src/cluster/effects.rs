@@ -5,7 +5,7 @@ use crate::cluster::disk::disk_index;
 use crate::cluster::host::Input;
 use crate::cluster::net::{Endpoint, HostIndex, index_of, node_of};
 use crate::cluster::shards;
-use crate::counts::{Fault, Operator, Property};
+use crate::counts::{Fault, Guest, Operator, Property};
 use crate::directed::Trigger;
 use crate::world::{Scheduled, World, describe};
 use node::event::Notice::SessionMoved;
@@ -13,7 +13,7 @@ use node::{Effect, Event, LinkId};
 use proto::Span;
 use proto::control::MetaRequest;
 use store::event::Notice::{BadPage, Repaired};
-use volume::Notice::{Outdated, Reconciled, ResyncStarted};
+use volume::Notice::{GuestsSpared, Outdated, Reconciled, ResyncStarted};
 
 impl World {
     pub fn perform(&mut self, host: HostIndex, effect: Effect) {
@@ -79,6 +79,9 @@ impl World {
             }
             Effect::Notice(node::event::Notice::Volume { notice: ResyncStarted { .. }, .. }) => {
                 self.on_trigger(Trigger::ResyncStarted)
+            }
+            Effect::Notice(node::event::Notice::Volume { notice: GuestsSpared, .. }) => {
+                self.counts.guest(Guest::Spared)
             }
             Effect::Notice(node::event::Notice::Store { notice, .. }) => match notice {
                 BadPage { .. } => self.counts.checked(Property::BadCopy, 1),

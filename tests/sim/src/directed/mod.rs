@@ -54,3 +54,19 @@ impl Plan {
         scenario
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Options;
+    use crate::counts::Guest;
+
+    /// Fencing every guest would violate no property.
+    #[test]
+    fn guest_without_recent_writes_is_spared() {
+        let options = Options { directed: Some(Bug::ProofDespiteUnflushed), ..Options::default() };
+        let outcome = crate::run(1, options);
+        assert_eq!(outcome.failure, None);
+        assert!(!outcome.counts.zeroes().contains(&Guest::Spared.name()));
+    }
+}

@@ -112,6 +112,11 @@ impl Plan {
             Bug::DoubtRaisesWatermark => warm(&[Extents(16)])
                 .then(&[LoseLeader(6000), PowerLoss(Peer, 100), Until(SwitchReached)])
                 .then(&[Wait(1500, 2000), PowerLoss(Guest, 100), SETTLE]),
+            // The guest outlasts the first power loss. The second one comes before the drives flush by themselves.
+            Bug::ProofDespiteUnflushed => warm(&[RemoteGuest, NoFlushes])
+                .then(&[StopWriting, Wait(5000, 6000), PowerLoss(Others, 100), Wait(14_000, 15_000)])
+                .then(&[StartWriting, Wait(300, 700), StopWriting])
+                .then(&[PowerLoss(Others, 100), Wait(8000, 8000)]),
             Bug::TrustUncleanMount => lost_flushed_writes(true),
             Bug::TrustFlushesInDoubt => {
                 Plan { masked_by: Some(Bug::TrustUncleanMount), ..lost_flushed_writes(false) }

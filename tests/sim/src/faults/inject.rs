@@ -84,6 +84,7 @@ impl World {
             | Fault::DiskError
             | Fault::PassingDiskError => self.fault_of_host(kind, host),
             Fault::PowerLossAll => self.power_loss_of_all(),
+            Fault::DoubtAfterPause => self.pause_before_doubt(),
             Fault::MetadRestored => self.lose_metadata(),
             Fault::LinkBreak | Fault::LinkHalfBreak => self.break_link(kind),
             Fault::DataOneWay | Fault::DataTwoWay => self.partition_data(kind, host),
@@ -238,6 +239,34 @@ impl World {
             self.power_loss(host, downtime);
         }
         true
+    }
+
+    /// Pauses a guest's writes for about as long as the drives need to store its durable watermark. The doubt follows
+    /// at the end of the pause, or among the first new writes.
+    fn pause_before_doubt(&mut self) -> bool {
+        let volume = self.random_volume();
+        if self.volumes[volume].current_client().is_none_or(|client| client.state != ClientState::Open) {
+            return false;
+        }
+        let pause_ms = self.rng.within(2500, 6000);
+        self.volumes[volume].idle_until = self.now + Span::millis(pause_ms);
+        let after = Span::millis(pause_ms + self.rng.pick(&[0, 0, 20, 300]));
+        self.schedule_step(after, FaultStep::DoubtAroundGuest { volume });
+        true
+    }
+
+    /// Cuts the power of all hosts but the guest's, where only a drive fails.
+    fn doubt_around_guest(&mut self, volume: usize) {
+        let Some(guest) = self.volumes[volume].current_client().map(|client| client.host) else { return };
+        if self.phase != Phase::Faults || self.any_drive_lost_flushed() || self.hosts[guest].stopped {
+            return;
+        }
+        self.record_fault(Fault::DoubtAfterPause, guest);
+        self.fail_drive(Fault::PassingDiskError, guest);
+        for host in (0..self.hosts.len()).filter(|host| *host != guest) {
+            let downtime = Span::millis(self.rng.within(100, 2000));
+            self.power_loss(host, downtime);
+        }
     }
 
     /// Breaks some connections of a host whose drive has just become slow. Requests are then retransmitted,
@@ -480,6 +509,7 @@ impl World {
             }
             FaultStep::ResetFullThreshold => self.schedule_step(Span::millis(500), step),
             FaultStep::LoseFlushed { host, disk } => self.lose_flushed_writes(host, disk, None),
+            FaultStep::DoubtAroundGuest { volume } => self.doubt_around_guest(volume),
             FaultStep::Blackout(step) => self.blackout_step(step),
             FaultStep::ReplaceDrive { host, disk } => self.replace_drive(host, disk),
             FaultStep::RemoveDrive { host, disk, old } => self.remove_old_drive(host, disk, old),

@@ -43,6 +43,10 @@ pub enum FaultStep {
         host: HostIndex,
         disk: usize,
     },
+    /// The replicas of a volume fall into doubt, while its guest keeps running.
+    DoubtAroundGuest {
+        volume: usize,
+    },
     /// The next step of a power failure after which one host stays off.
     Blackout(blackout::BlackoutStep),
     /// The operator installs an empty drive.

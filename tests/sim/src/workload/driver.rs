@@ -47,7 +47,8 @@ impl World {
         {
             return;
         }
-        self.volumes[volume].is_idle = self.is_idle_burst(self.think_time(depth));
+        self.volumes[volume].is_idle =
+            self.is_idle_burst(self.think_time(depth)) || self.now < self.volumes[volume].idle_until;
         for i in 0..self.volumes[volume].clients.len() {
             let burst = self.rng.within(1, depth as u64);
             for _ in 0..burst {

@@ -107,6 +107,8 @@ pub struct Volume {
     pub frozen: bool,
     /// The guest only reads.
     pub is_idle: bool,
+    /// The guest stays idle until this time.
+    pub idle_until: Time,
     pub freezer: Freezer,
     pub clients: Vec<Client>,
     /// The number of the newest client that was served.
@@ -146,6 +148,7 @@ impl Volume {
             keep_detached: false,
             frozen: false,
             is_idle: false,
+            idle_until: Time::ZERO,
             freezer: Freezer::default(),
             clients: vec![],
             served: 0,

@@ -3,6 +3,7 @@
 use super::resync::{Resync, Step};
 use crate::context::Context;
 use crate::io::window::WriteWindow;
+use proto::bugs::Bug;
 use proto::message::FenceReport;
 use proto::{BranchId, Epoch, Version};
 
@@ -37,6 +38,9 @@ impl FlushProof {
         let promoted_at = resync.promoted_at();
         let watermark = if last_done > promoted_at { last_done } else { promoted_at.next() };
         let durable = cx.watermarks().durable;
+        if Bug::ProofDespiteUnflushed.fires_if(|| durable < last_done) {
+            return Some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark: durable });
+        }
         (durable >= watermark).then_some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark })
     }
 
