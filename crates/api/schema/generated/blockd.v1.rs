@@ -12647,7 +12647,7 @@ pub struct LinkProbe {
     /// Whether the peer's host has accepted the connection for small packets. If so, `small_error` proves no network fault.
     #[prost(bool, tag = "550")]
     pub accepted: bool,
-    /// Whether TCP has retransmitted full-size packets in vain, although small ones pass.
+    /// Whether TCP has retransmitted full-size packets without an acknowledgement, although small ones pass.
     #[prost(bool, tag = "551")]
     pub large_packets_lost: bool,
     /// The time for which the up to 256 KiB of the test with large packets waited for the network, in seconds. TCP measures
@@ -14668,9 +14668,9 @@ impl ::prost::Name for WatchEvent {
 pub enum RegistrationAttempt {
     /// The process has been accepted before.
     Unspecified = 0,
-    /// The process has been neither accepted nor told to wait.
+    /// The process has been neither accepted nor asked to wait.
     First = 1,
-    /// The process was told to wait for the end of another one.
+    /// The process was asked to wait for the end of another one.
     Deferred = 2,
     /// The state directory is marked as a clone. The request only keeps the health warning alive.
     Clone = 3,
@@ -14783,7 +14783,7 @@ impl ::prost::Name for CheckPeerRequest {
         "/blockd.v1.CheckPeerRequest".into()
     }
 }
-/// What a metad knows about its own ability to work.
+/// A metad's report on its own ability to work.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetadCondition {
     /// The term of its Raft vote.

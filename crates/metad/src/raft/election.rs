@@ -212,8 +212,8 @@ impl Elections {
             let lease = if vote.is_committed() { self.lease() } else { Duration::ZERO };
             // A voter with a sound disk should win the election.
             let handicap = if self.has_slow_disk() { self.lease() } else { Duration::ZERO };
-            let heard_at = modified.max(*locked(&self.postponed_at));
-            let due = heard_at.map_or(retry_at, |at| at + lease + timeout + handicap);
+            let last_seen = modified.max(*locked(&self.postponed_at));
+            let due = last_seen.map_or(retry_at, |at| at + lease + timeout + handicap);
             let now = Instant::now();
             let silent = is_voter && now >= due;
             self.set_lost_leader(silent.then_some(vote));

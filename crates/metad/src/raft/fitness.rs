@@ -27,8 +27,8 @@ pub const DATE_TOLERANCE_MS: u64 = 3_600_000;
 const LEADER_CHECK_TICKS: u64 = 2;
 const FOLLOWER_CHECK_TICKS: u64 = 4;
 /// The shortest time for which a leader must have a better successor before it gives way.
-const PATIENCE_MIN: Duration = Duration::from_secs(3);
-/// The patience doubles with each resignation, up to this many times.
+const GRACE_PERIOD_MIN: Duration = Duration::from_secs(3);
+/// The grace period doubles with each resignation, up to this many times.
 const DOUBLINGS_MAX: u32 = 3;
 /// Resignations are forgotten after this time without one.
 const STABLE_AFTER: Duration = Duration::from_secs(600);
@@ -151,10 +151,10 @@ impl Fitness {
         self.ticks += 1;
         let voters = own.voters(|_| true);
         self.passed.retain(|id, _| voters.contains(id));
-        let patience = PATIENCE_MIN.max(self.election_timeout * 5);
+        let grace_period = GRACE_PERIOD_MIN.max(self.election_timeout * 5);
         let since_resignation = self.resigned_at.map_or(Duration::MAX, |at| own.now - at);
         // If the others cannot elect a leader after all, a poor one is better than none.
-        self.is_resigning &= own.is_leader && since_resignation < patience * 3;
+        self.is_resigning &= own.is_leader && since_resignation < grace_period * 3;
         if since_resignation >= STABLE_AFTER {
             self.doublings = 0;
         }
@@ -171,7 +171,7 @@ impl Fitness {
         };
         // A leader that serves waits longer, because the successor may only be late to notice that a voter has died.
         self.doubt += if self.can_serve(own) { TICK / 2 } else { TICK };
-        if self.doubt < patience * 2_u32.pow(self.doublings) {
+        if self.doubt < grace_period * 2_u32.pow(self.doublings) {
             return None;
         }
         self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
@@ -510,8 +510,8 @@ mod tests {
     #[test]
     fn a_leader_that_is_not_replaced_resumes_and_waits_longer_each_time() {
         let mut group = Group::with_disks(&[900, 5, 5]);
-        for patience in [6, 12, 24, 48, 48] {
-            assert_eq!(group.run(99), Some((patience, 2)));
+        for grace_period in [6, 12, 24, 48, 48] {
+            assert_eq!(group.run(99), Some((grace_period, 2)));
             assert_eq!(group.run(17), None);
             assert!(group.fitness.is_resigning());
         }

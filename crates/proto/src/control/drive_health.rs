@@ -1,4 +1,4 @@
-//! What a drive reports about its errors and its scrubs. metad keeps the lasting record, because a failing drive cannot.
+//! A drive's report on its errors and its scrubs. metad keeps the lasting record, because a failing drive cannot.
 
 use crate::{JobId, MountId};
 use serde::{Deserialize, Serialize};

@@ -30,7 +30,7 @@ const FORGET_AFTER: Span = Span::secs(10);
 struct Contender {
     first_request: Time,
     last_request: Time,
-    /// Whether an earlier leader has told it to wait. That leader has seen a process which this one may not know yet.
+    /// Whether an earlier leader has asked it to wait. That leader has seen a process which this one may not know yet.
     is_inherited: bool,
     is_clone: bool,
 }
@@ -74,7 +74,7 @@ impl Core {
         }
         let now = self.now;
         let key = (id, request.data_address.clone(), request.process);
-        let heard_at = self.current_report(state, id).map(|heartbeat| heartbeat.at);
+        let last_seen = self.current_report(state, id).map(|heartbeat| heartbeat.at);
         self.succession.contenders.retain(|_, contender| now.since(contender.last_request) < FORGET_AFTER);
         let contender = self.succession.contenders.entry(key.clone()).or_insert(Contender {
             first_request: now,
@@ -91,7 +91,7 @@ impl Core {
             && metad_boot_id.is_some_and(|boot_id| boot_id[..] != request.boot_id[..]);
         contender.is_clone = attempt == RegistrationAttempt::Clone
             || is_elsewhere
-            || heard_at.is_some_and(|at| at >= proof_at);
+            || last_seen.is_some_and(|at| at >= proof_at);
         if contender.is_clone {
             return Err(cloned(&node.name));
         }
@@ -106,7 +106,7 @@ impl Core {
                 && node.down.is_none()
                 && !node.is_stopped();
             // An ordinary restart does not wait, because the watch stream has closed with its process.
-            heard_at.is_some() || may_be_searching
+            last_seen.is_some() || may_be_searching
         };
         // A process that has just been admitted has had no time for a heartbeat.
         let has_rival = self.succession.admitted.get(&id).is_some_and(|(at, address)| {
@@ -130,15 +130,15 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether neither this leader nor another node hears the previous process of the request's node.
+    /// Returns whether the previous process of the request's node is unreachable for this leader and all other nodes.
     fn is_silent(&self, state: &MetaState, request: &RegisterRequest) -> bool {
         let id = NodeId(request.node);
         // If the old address leads to the same host, the peers reach the new process and not the previous one.
         let is_reached = !request.has_peers && self.liveness.is_reached(self.now, state, id);
         // A node that is held down or isolated counts as down although it sends heartbeats.
-        let is_heard = self.liveness.current(self.now, state.settings().node_dead(), id).is_some();
+        let has_heartbeat = self.liveness.current(self.now, state.settings().node_dead(), id).is_some();
         let has_ended = state.node_down(id) || state.nodes()[&id].is_stopped();
-        has_ended && self.has_listened_full_period(state) && !is_heard && !is_reached
+        has_ended && self.has_listened_full_period(state) && !has_heartbeat && !is_reached
     }
 
     /// Adds a warning for each node of which a clone is running.

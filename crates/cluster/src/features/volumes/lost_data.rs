@@ -42,7 +42,7 @@ pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
         }
         None => return None,
     };
-    // A region may contain intact data, which nobody should give up unchecked.
+    // A region may contain intact data, so the administrator must check it before giving it up.
     if lost.ranges.iter().chain(&lost.earlier_ranges).all(|range| range.partial) {
         lost.advice =
             format!("scrub the volume's drives to confirm the loss; if it remains, {}", lost.advice);

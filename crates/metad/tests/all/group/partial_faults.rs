@@ -93,7 +93,7 @@ async fn a_follower_whose_disk_hangs_is_named_and_still_forwards_requests() {
     stop_all(all).await;
 }
 
-/// Stalls all disks for longer than the patience of the leader, which is the first metad.
+/// Stalls all disks for longer than the grace period of the leader, which is the first metad.
 async fn assert_leader_outlasts_a_stall(all: &[TestMetad]) {
     let term = || all[0].raft().metrics().borrow().current_term;
     let before = term();

@@ -60,7 +60,7 @@ fn whole_cluster_moves_to_another_subnet() -> Result<()> {
         cluster.edit_config(&node, "metad_file = \"../metad.addrs\"", &format!("metad = {addresses:?}"))?;
     }
     cluster.start("n1 n2 n3")?;
-    // The leader accepts the new addresses once it has listened for the old processes in vain.
+    // The leader accepts the new addresses once the old processes have timed out.
     wait_until_healthy(&cluster)?;
 
     qemu::io(&cluster.uri("n2", "v"), &["read -P 1 0 1M", "write -P 2 1M 1M", "flush"])?;

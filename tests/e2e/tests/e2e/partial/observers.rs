@@ -85,9 +85,9 @@ fn run_guest(hosts: &Hosts, host: u32, progress: &Progress) -> Result<()> {
     record.check().map(drop)
 }
 
-/// What the administrator has been told. Problems have the form of [`blame::line`].
+/// The statuses and alerts that the administrator has received. Problems have the form of [`blame::line`].
 #[derive(Default)]
-pub struct Told {
+pub struct Reports {
     /// The first problem of the latest status, or its health if it has none.
     pub first_line: String,
     /// The problems of all statuses and alerts.
@@ -98,7 +98,7 @@ pub struct Told {
     malformed: Option<String>,
 }
 
-impl Told {
+impl Reports {
     fn add_status(&mut self, status: &Value, time: Duration) -> Result<()> {
         let lines = status.list("problems")?.iter().map(|problem| blame::line(problem, "summary"));
         let lines = lines.collect::<Result<Vec<_>>>()?;
@@ -122,16 +122,16 @@ impl Told {
         Ok(())
     }
 
-    fn update(told: &Mutex<Told>, change: impl FnOnce(&mut Told) -> Result<()>) {
-        let mut told = locked(told);
-        if let Err(error) = change(&mut told) {
-            told.malformed.get_or_insert(error.to_string());
+    fn update(reports: &Mutex<Reports>, change: impl FnOnce(&mut Reports) -> Result<()>) {
+        let mut reports = locked(reports);
+        if let Err(error) = change(&mut reports) {
+            reports.malformed.get_or_insert(error.to_string());
         }
     }
 }
 
 /// Receives the alerts and polls the status until the test ends, and prints each change.
-pub struct Administrator(Arc<Mutex<Told>>);
+pub struct Administrator(Arc<Mutex<Reports>>);
 
 impl Administrator {
     /// `polled` are the hosts on which `status` runs in turn.
@@ -139,18 +139,20 @@ impl Administrator {
         let (origin, messages) = listen_on(&CONTROL.own_address())?;
         hosts.command(HOSTS[0], &format!("alert set hook webhook {origin}{SECRET_PATH}")).run()?;
         let started = Instant::now();
-        let told = Arc::new(Mutex::new(Told::default()));
-        let shared = told.clone();
+        let reports = Arc::new(Mutex::new(Reports::default()));
+        let shared = reports.clone();
         spawn(move || {
             for message in messages {
-                Told::update(&shared, |told| told.add_alert(&message, started.elapsed()));
+                Reports::update(&shared, |reports| reports.add_alert(&message, started.elapsed()));
             }
         });
-        let shared = told.clone();
+        let shared = reports.clone();
         spawn(move || {
             for host in polled.into_iter().cycle() {
                 match hosts.json(host, "status") {
-                    Ok(status) => Told::update(&shared, |told| told.add_status(&status, started.elapsed())),
+                    Ok(status) => {
+                        Reports::update(&shared, |reports| reports.add_status(&status, started.elapsed()))
+                    }
                     Err(error) => {
                         println!("{:>7.1?}  {error:#}", started.elapsed());
                         locked(&shared).first_line.clear();
@@ -159,14 +161,14 @@ impl Administrator {
                 sleep(STATUS_PAUSE);
             }
         });
-        Ok(Administrator(told))
+        Ok(Administrator(reports))
     }
 
-    pub fn told(&self) -> Result<MutexGuard<'_, Told>> {
-        let told = locked(&self.0);
-        if let Some(error) = &told.malformed {
+    pub fn reports(&self) -> Result<MutexGuard<'_, Reports>> {
+        let reports = locked(&self.0);
+        if let Some(error) = &reports.malformed {
             bail!("{error}");
         }
-        Ok(told)
+        Ok(reports)
     }
 }

@@ -47,7 +47,7 @@ fn run(hosts: &'static Hosts, duration: Duration) -> Result<()> {
     hosts.wait_until_healthy()?;
     guests.into_iter().try_for_each(|guest| guest.finish(hosts))?;
 
-    problems.extend(administrator.told()?.problems.iter().cloned());
+    problems.extend(administrator.reports()?.problems.iter().cloned());
     println!("Result: the status, the alerts and {examinations} runs of doctor have reported {problems:#?}");
     problems.retain(|line| !blame::blamed_parts(line).is_empty());
     ensure!(problems.is_empty(), "sound hardware was blamed: {problems:#?}");

@@ -54,10 +54,10 @@ pub fn run(hosts: &'static Hosts, role: Role, part: Part, effect: Effect, codes:
     let repair = fault.inject(hosts)?;
     println!("Result: commands work after {:.1?}", run_commands(hosts, &sound, "early")?);
     wait_for_diagnosis(&administrator, codes, fault, &metads)?;
-    wait_until("an incident", TIMEOUT_SECS, || Ok(!administrator.told()?.incidents.is_empty()))?;
+    wait_until("an incident", TIMEOUT_SECS, || Ok(!administrator.reports()?.incidents.is_empty()))?;
     std::thread::sleep(AFTER_INCIDENT);
     println!("Result: {}", wait_for_diagnosis(&administrator, codes, fault, &metads)?);
-    let incidents = administrator.told()?.incidents.clone();
+    let incidents = administrator.reports()?.incidents.clone();
     ensure!(!incidents.values().all(|state| is_closed(state)), "closed before the repair: {incidents:?}");
     if matches!(effect, Effect::Ahead(minutes) if minutes > 60) {
         let leader = host_with(Role::Leader, &hosts.json(sound[0], "status")?)?;
@@ -73,18 +73,19 @@ pub fn run(hosts: &'static Hosts, role: Role, part: Part, effect: Effect, codes:
         if part == Part::Drive {
             acknowledge_drive(hosts, fault.host)?;
         }
-        let told = administrator.told()?;
-        let is_over = told.first_line == "HEALTH_OK" && told.incidents.values().all(|state| is_closed(state));
-        ensure!(is_over, "the fault is repaired, but: {} {:?}", told.first_line, told.incidents);
+        let reports = administrator.reports()?;
+        let is_over =
+            reports.first_line == "HEALTH_OK" && reports.incidents.values().all(|state| is_closed(state));
+        ensure!(is_over, "the fault is repaired, but: {} {:?}", reports.first_line, reports.incidents);
         Ok(())
     })?;
     run_commands(hosts, &HOSTS, "repaired")?;
     guests.into_iter().try_for_each(|guest| guest.finish(hosts))?;
 
-    let told = administrator.told()?;
-    let wrong = Vec::from_iter(told.problems.iter().filter(|line| blame::is_wrong(line, fault, &metads)));
+    let reports = administrator.reports()?;
+    let wrong = Vec::from_iter(reports.problems.iter().filter(|line| blame::is_wrong(line, fault, &metads)));
     ensure!(wrong.is_empty(), "the fault was on n{}, but the cluster has reported {wrong:#?}", fault.host);
-    ensure!(told.incidents.len() <= 1, "one fault has caused several incidents: {:#?}", told.incidents);
+    ensure!(reports.incidents.len() <= 1, "one fault has caused several incidents: {:#?}", reports.incidents);
     Ok(())
 }
 
@@ -138,7 +139,7 @@ fn wait_for_diagnosis(
     metads: &Metads,
 ) -> Result<String> {
     eventually(TIMEOUT_SECS, || {
-        let line = administrator.told()?.first_line.clone();
+        let line = administrator.reports()?.first_line.clone();
         let has_code = codes.split(' ').any(|code| code == blame::code(&line));
         let names_host = blame::named_hosts(&line, metads).contains(&fault.host);
         ensure!(has_code && names_host, "expected one of {codes} for n{}: {line}", fault.host);

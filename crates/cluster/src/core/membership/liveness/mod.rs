@@ -53,7 +53,7 @@ pub(crate) struct Liveness {
     pub(crate) heartbeats: BTreeMap<NodeId, LastHeartbeat>,
     /// Since when each node has reached fewer than half of its live peers.
     isolated_since: BTreeMap<NodeId, Time>,
-    /// Since when each node that is up has been neither heard nor reached, while other nodes were heard.
+    /// Since when each node that is up has been silent and unreachable, while other nodes sent heartbeats.
     missed_since: BTreeMap<NodeId, Time>,
     /// Since when each node has been continuously alive and connected. Used for flap damping.
     stable_since: BTreeMap<NodeId, Time>,
@@ -240,10 +240,10 @@ impl Core {
     /// too often to ever listen for a full period.
     fn check_missed(&mut self, state: &MetaState, id: NodeId, period: Span) -> bool {
         let now = self.now;
-        let is_heard = |node: NodeId| self.liveness.current(now, period, node).is_some();
+        let has_heartbeat = |node: NodeId| self.liveness.current(now, period, node).is_some();
         let is_missed = !state.node_down(id)
-            && !is_heard(id)
-            && self.liveness.heartbeats.keys().copied().any(is_heard)
+            && !has_heartbeat(id)
+            && self.liveness.heartbeats.keys().copied().any(has_heartbeat)
             && !self.liveness.is_reached(now, state, id);
         if !is_missed {
             self.liveness.missed_since.remove(&id);

@@ -58,7 +58,7 @@ pub enum Kind {
     Summary,
 }
 
-/// What a message says about an incident, in the order of the text.
+/// The parts of a message about an incident, in the order of the text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum State {
@@ -134,7 +134,7 @@ fn present(incident: &AlertIncident) -> Vec<&Problem> {
     open(incident).into_iter().filter(|problem| problem.is_present).collect()
 }
 
-/// Returns the problems that the target has not heard of.
+/// Returns the problems that have not been sent to the target.
 fn new(incident: &AlertIncident) -> Vec<&Problem> {
     let has_news = state(incident) < State::Resolved;
     incident.problems.iter().filter(|problem| has_news && problem.version > incident.delivered).collect()

@@ -24,7 +24,7 @@ pub struct PlannedWork {
     pub nodes: BTreeSet<String>,
     /// The names of the nodes that were stopped cleanly. [`Self::with_maintenance`] keeps only the drained ones.
     pub stopped: BTreeSet<String>,
-    /// Whether a job has told all hosts to shut down, and waits for their return.
+    /// Whether a job has asked all hosts to shut down, and waits for their return.
     pub is_shutdown: bool,
     /// Since when (Unix ms) volumes have been degraded only because their number of copies was raised.
     pub raising_since_ms: Option<u64>,
