@@ -138,6 +138,28 @@ fn a_guest_takes_over_the_recovery_of_a_volume_with_many_batches() {
 }
 
 #[test]
+fn a_volume_with_thousands_of_chunks_serves_soon_after_the_wait() {
+    /// A volume of 1.5 TiB has this many chunks of the default size.
+    const CHUNKS: u64 = 6144;
+    let offsets = || (0..CHUNKS).step_by(64).map(|chunk| chunk << 24);
+    let mut cluster = Cluster::with_drive_size(3, 2 << 30);
+    cluster.run(Span::millis(300));
+    let branch = cluster.metad.create("v", CHUNKS << 24, &[1, 2, 3]);
+    wait_created(&mut cluster, branch, 1);
+    cluster.metad.set(Setting::DownOut(WAIT.as_millis()));
+    cluster.open(3, 1, "v");
+    offsets().for_each(|offset| cluster.write(3, 1, offset, &[1; 4096]));
+    cluster.execute(3, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+    cut_power(&mut cluster);
+    cluster.run(LONG);
+    assert_eq!(chunks_awaiting(&cluster, branch), 0);
+    cluster.open(2, 2, "v");
+    for offset in offsets() {
+        assert_eq!(cluster.read(2, 2, offset, 4096), [1; 4096]);
+    }
+}
+
+#[test]
 fn a_snapshot_is_not_read_from_survivors_in_doubt() {
     let (mut cluster, _) = with_lying_survivor();
     cluster.open(1, 2, "v@s");
