@@ -5,6 +5,7 @@
 //! - [`config`] loads a TOML file and reports errors with the offending key.
 //! - [`devices`] lists, examines and measures block devices.
 //! - [`files`] locks and durably replaces the files of a state directory.
+//! - [`fingerprint`] tells a machine or a device from its copies.
 //! - [`heap`] returns a daemon's free memory to the kernel.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
 //! - [`manual`] generates a program's manual pages.
@@ -21,6 +22,7 @@ pub mod clock;
 pub mod config;
 pub mod devices;
 pub mod files;
+pub mod fingerprint;
 pub mod heap;
 mod log_rotation;
 pub mod logging;

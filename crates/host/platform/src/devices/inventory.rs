@@ -119,6 +119,13 @@ pub(crate) fn attribute(dir: &Path, name: &str) -> Option<String> {
     printable(&std::fs::read(dir.join(name)).ok()?)
 }
 
+/// Returns the serial number of the disk whose directory in sysfs is `disk`.
+pub(crate) fn serial(disk: &Path) -> Option<String> {
+    // SCSI and SATA disks have their serial number in a page with a header of four bytes.
+    let page = || printable(std::fs::read(disk.join("device/vpd_pg80")).ok()?.get(4..)?);
+    attribute(disk, "device/serial").or_else(|| attribute(disk, "serial")).or_else(page)
+}
+
 /// Returns what the device's directory in sysfs reveals.
 fn describe(dir: &Path, path: PathBuf) -> Device {
     let is_partition = dir.join("partition").exists();
@@ -131,13 +138,10 @@ fn describe(dir: &Path, path: PathBuf) -> Device {
         Some(_) => Cache::Volatile,
         None => Cache::Unknown,
     };
-    // SCSI and SATA disks have their serial number in a page with a header of four bytes.
-    let page = || printable(std::fs::read(disk.join("device/vpd_pg80")).ok()?.get(4..)?);
-    let serial = attribute(&disk, "device/serial").or_else(|| attribute(&disk, "serial")).or_else(page);
     Device {
         path,
         model: attribute(&disk, "device/model").or_else(|| file.as_ref().map(|_| "loop device".into())),
-        serial: serial.or_else(|| Some(file.as_ref()?.rsplit('/').next()?.to_owned())),
+        serial: serial(&disk).or_else(|| Some(file.as_ref()?.rsplit('/').next()?.to_owned())),
         size: attribute(dir, "size").and_then(|sectors| sectors.parse::<u64>().ok()).unwrap_or(0) * SECTOR,
         is_disk: !is_partition && disk.join("device").exists(),
         cache,
