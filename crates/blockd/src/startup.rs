@@ -21,6 +21,7 @@ use api::pki::{Credential, Subject};
 use api::v1::{RegisterRequest, RegistrationAttempt};
 use errors::ErrorCode;
 use node::NodeParams;
+use platform::fingerprint::Fingerprint;
 use platform::logging::FilterHandle;
 use platform::reserve::Reserve;
 use platform::state_dir::CLONE_FILE;
@@ -86,6 +87,7 @@ pub fn run<C: StateMachine>(
     let owns_nbd_socket = inherited_nbd.is_none();
     let ring = Ring::new().context("cannot set up io_uring")?;
     let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
+    state.check_machine(Fingerprint::of_machine(Path::new("/sys")))?;
     let _reserve = Reserve::keep(&config.state_dir, || RESERVE_BYTES).context("cannot start a thread")?;
     let runtime = thread::runtime().context("cannot start the control thread")?;
     // The listener for other nodes is bound first, because the registration includes its address.
@@ -147,6 +149,7 @@ pub fn run<C: StateMachine>(
         let _ = std::fs::remove_file(&config.nbd_socket);
     }
     if outcome == StopOutcome::Clean {
+        state.set_stopped();
         member.clone().report_stopped(&control);
     }
     Ok(outcome)
@@ -458,7 +461,7 @@ fn wait_while_clone(
     let Some(reason) = state.dir.read(CLONE_FILE)? else { return Ok(()) };
     tracing::error!(
         reason,
-        "this host stays out of the cluster. Run blockctl node reset on it, or see \
+        "this host stays out of the cluster. If it is a clone, run blockctl node reset on it. See \
          docs/guides/nodes-and-drives.md#after-cloning-a-host"
     );
     // The boot of the host must not wait for an administrator.

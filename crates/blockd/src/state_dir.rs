@@ -5,8 +5,9 @@
 
 use hex::FromHex;
 use node::RetryRecord;
+use platform::fingerprint::Fingerprint;
 pub use platform::state_dir::StateError;
-use platform::state_dir::{LOCK_WAIT, LockedDir};
+use platform::state_dir::{CLONE_FILE, LOCK_WAIT, LockedDir};
 use platform::{boot_id, locked};
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,12 @@ const NAME: &str = "name";
 const FAILED: &str = "failed";
 /// File that lists the drives that have failed recently. Each line has a drive's id and the numbers of its [`RetryRecord`].
 const RETRIES: &str = "retries";
+/// File that describes the device of each drive's last mount. Each line has a drive's id, a space and a property.
+const DEVICES: &str = "drive-devices";
+/// File that lists the properties of the machine on which the last process ran, one per line.
+const MACHINE: &str = "machine";
+/// File that holds the number of the last process that stopped cleanly.
+const STOPPED: &str = "clean-stop";
 
 /// The identity of a node that has joined a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,6 +103,40 @@ impl StateDir {
     pub fn continue_after(&mut self, used: ProcessNumber) -> Result<(), StateError> {
         self.process = self.process.max(ProcessNumber(used.0.saturating_add(1)));
         self.dir.write("process", &format!("{}\n", self.process.0))
+    }
+
+    /// Records the machine, and marks the directory as a clone if it was taken from a running blockd on another one.
+    ///
+    /// A copy from after a clean stop needs no mark, because metad rejects its drives once the originals are mounted.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn check_machine(&self, mut machine: Fingerprint) -> Result<(), StateError> {
+        let known = Fingerprint(self.list(MACHINE)?.into_iter().collect());
+        if !known.is_other_machine(&machine) {
+            // A network card may appear later in this boot, and be the first one in the next.
+            machine.0.extend(known.0);
+        } else if self.dir.read(STOPPED)? != Some((self.process.0 - 1).to_string())
+            && !self.drives()?.is_empty()
+            && self.dir.read(CLONE_FILE)?.is_none()
+        {
+            let reason = format!(
+                "blockd last ran on another machine and did not stop cleanly, so its drives may be outdated \
+                 copies. If you have replaced the hardware or moved the original drives, confirm that with: rm {}",
+                self.dir.path().join(CLONE_FILE).display()
+            );
+            self.dir.write(CLONE_FILE, &reason)?;
+        }
+        // This follows the mark, so that a crash in between does not admit a clone.
+        self.update_list(MACHINE, |all| *all = machine.0.into_iter().collect())
+    }
+
+    /// Records that this process has closed its drives, so that the next one may run on another machine.
+    pub fn set_stopped(&self) {
+        // Guests would wait for a flush, and a lost record costs at most a confirmation.
+        if let Err(error) = std::fs::write(self.dir.path().join(STOPPED), self.process.0.to_string()) {
+            tracing::warn!(%error, "cannot record the clean stop in state_dir");
+        }
     }
 
     /// Returns the stored identity. `None` means that the node has to join.
@@ -243,7 +284,33 @@ impl StateDir {
     /// Fails on an I/O error.
     pub fn remove_drive(&self, drive: DriveId) -> Result<(), StateError> {
         let is_part = |line: &str| parse_drive(line).is_some_and(|(id, _)| id.belongs_to(drive));
-        self.update_list(DRIVES, |all| all.retain(|line| !is_part(line)))
+        self.update_list(DRIVES, |all| all.retain(|line| !is_part(line)))?;
+        self.set_device(drive, &Fingerprint::default())
+    }
+
+    /// Returns the device on which the drive was last mounted. The result is empty if that is unknown.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn device(&self, drive: DriveId) -> Result<Fingerprint, StateError> {
+        let prefix = format!("{drive} ");
+        let lines = self.list(DEVICES)?;
+        Ok(Fingerprint(
+            lines.iter().filter_map(|line| line.strip_prefix(&prefix)).map(str::to_owned).collect(),
+        ))
+    }
+
+    /// Records the device on which the drive is about to be mounted.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_device(&self, drive: DriveId, device: &Fingerprint) -> Result<(), StateError> {
+        let prefix = format!("{drive} ");
+        self.update_list(DEVICES, |all| {
+            all.retain(|line| !line.starts_with(&prefix));
+            all.extend(device.0.iter().map(|property| format!("{prefix}{property}")));
+            all.sort();
+        })
     }
 
     /// Returns the last known pool of a drive. It is empty for the default pool.
@@ -413,6 +480,41 @@ mod tests {
         assert_eq!(StateDir::open(&path).unwrap().process, ProcessNumber(2));
         std::fs::write(path.join("process"), "many\n").unwrap();
         assert!(matches!(StateDir::open(&path), Err(StateError::Damaged { .. })));
+    }
+
+    #[test]
+    fn another_machine_needs_a_confirmation_unless_the_last_process_stopped_cleanly() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = |machine: &str| {
+            let state = StateDir::open(dir.path()).unwrap();
+            state
+                .check_machine(Fingerprint(machine.split_terminator(',').map(str::to_owned).collect()))
+                .unwrap();
+            state
+        };
+        let confirm = || std::fs::remove_file(dir.path().join(CLONE_FILE)).is_ok();
+        start("mac z");
+        start("mac a,mac b").set_drive(DriveId(1), Path::new("/dev/a")).unwrap();
+        assert!(!confirm(), "a node without drives has nothing outdated");
+        for (machine, is_refused) in [
+            ("mac a", false),
+            ("mac b,mac c", false),
+            ("", false),
+            ("mac d", true),
+            ("mac d,uuid 1", false),
+            ("mac e,uuid 1", false),
+            ("mac e,uuid 2", true),
+        ] {
+            // The verdict must outlast a restart.
+            start(machine);
+            start(machine);
+            assert_eq!(confirm(), is_refused, "{machine}");
+        }
+        start("uuid 2").set_stopped();
+        start("uuid 3");
+        assert!(!confirm());
+        start("uuid 4");
+        assert!(confirm(), "the clean stop was that of an earlier process");
     }
 
     #[test]

@@ -11,11 +11,10 @@ use super::member::Member;
 use super::metad_client::CallError;
 use super::pools;
 use super::retry::Retries;
-use crate::smart::Disks;
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
 use node::RetryStatus;
-use platform::devices::inventory;
+use platform::fingerprint::Fingerprint;
 use platform::locked;
 use proto::{DriveId, MountId};
 use shard::device::claims::{Claim, Claims};
@@ -63,6 +62,12 @@ pub enum MountError {
     /// The device's name changed between the scan and the mount.
     #[error("{path}: no longer holds drive {drive}")]
     Renamed { path: PathBuf, drive: DriveId },
+    /// The device may be a snapshot from the drive's last mount, which metad could not tell from the drive.
+    #[error(
+        "{0} may be a copy of this drive, because the drive was in use on another device. Nothing was changed. \
+         Connect the drive, or replace it. If this is the drive itself, run blockctl drive add --no-format {0}"
+    )]
+    OtherDevice(PathBuf),
     /// Only an administrator may mount the drive.
     #[error("{0}: the drive has failed too often, or was removed")]
     NotRetried(PathBuf),
@@ -103,8 +108,6 @@ pub struct MissingDrive {
 #[derive(Clone, Debug)]
 pub(super) struct LastMount {
     pub path: PathBuf,
-    /// The serial number of the disk, if it has one.
-    pub serial: Option<String>,
     /// The superblock counts at least this many mounts.
     pub mount_count: u64,
     /// The result, once the mount has succeeded.
@@ -317,21 +320,10 @@ fn register(member: &Member, slices: &mut [(Drive, Superblock)], pool: &str) -> 
     Ok(())
 }
 
-/// Returns the serial number of the disk below `path`, if there is one such disk and it has a number.
-pub(super) fn serial_of(path: &Path) -> Option<String> {
-    let disks = Disks { dev: "/dev".into(), sys: "/sys/class/block".into() };
-    inventory::unread(&disks.behind(path)?).ok()?.serial
-}
-
 /// Arranges that a failure of the mount that is about to begin leads to a retry.
 fn watch_for_failure(member: &Member, first: &mut Drive, superblock: &Superblock, is_requested: bool) {
     let drive = superblock.drive;
-    let last = LastMount {
-        path: first.path.clone(),
-        serial: serial_of(&first.path),
-        mount_count: superblock.mount_count,
-        mounted: None,
-    };
+    let last = LastMount { path: first.path.clone(), mount_count: superblock.mount_count, mounted: None };
     locked(&member.mounts.last).insert(drive, last);
     let retries = member.mounts.retries.clone();
     if is_requested {
@@ -368,11 +360,23 @@ fn mount(
     if expected.is_some_and(|drive| !member.mounts.retries.may_mount(drive)) {
         return Err(MountError::NotRetried(path.into()));
     }
+    // A cleanly stopped drive may move, because metad knows whether it has been mounted since.
+    let fingerprint = Fingerprint::of_device(path);
+    if expected.is_some()
+        && slices.iter().any(|(_, superblock)| !superblock.clean)
+        && member.state.device(mounted.drive)?.is_other_device(&fingerprint)
+    {
+        return Err(MountError::OtherDevice(path.into()));
+    }
     if !claim.identify(mounted.drive) {
         return Err(MountError::Failed { path: path.into(), source: Failure::DuplicateId });
     }
     drop(claim);
     register(member, &mut slices, pool)?;
+    // A full system disk must not keep the drive from serving.
+    if let Err(error) = member.state.set_device(mounted.drive, &fingerprint) {
+        tracing::warn!(%error, "cannot record the drive's device in state_dir");
+    }
     // Nothing may fail once the first slice is with its shard.
     let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| platform::random_u64()).collect();
     let mount_ids = mount_ids.map_err(|source| MountError::Io { path: path.into(), source })?;

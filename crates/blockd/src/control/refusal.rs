@@ -38,7 +38,7 @@ fn error_code(error: &MountError) -> ErrorCode {
         MountError::Superblock(SuperblockError::NotFirstSlice { .. } | SuperblockError::BadSlice { .. }) => {
             ErrorCode::SLICE_MISSING
         }
-        MountError::Renamed { .. } => ErrorCode::DRIVE_NOT_FOUND,
+        MountError::Renamed { .. } | MountError::OtherDevice(_) => ErrorCode::DRIVE_NOT_FOUND,
         MountError::NotRetried(_) => ErrorCode::DRIVE_IO_ERROR,
         MountError::Slow { .. } => ErrorCode::TIMEOUT,
         MountError::Stopping(_) => ErrorCode::BLOCKD_UNREACHABLE,

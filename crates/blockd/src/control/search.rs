@@ -186,7 +186,7 @@ impl Search {
         }
         // A device that was gone may have lost its write cache.
         let denied = at(probes, last).result.as_ref().is_err_and(|error| error.denied);
-        if matches!(error, SearchError::NotFound { .. })
+        if matches!(error, SearchError::NotFound { .. } | SearchError::Mount(MountError::OtherDevice(_)))
             && !denied
             && let Err(error) = member.state.set_failed(&drive.to_string())
         {
@@ -235,8 +235,6 @@ fn sign_of_copy(probes: &[Probe], path: &Path, last: &LastMount) -> Option<&'sta
         Some("the device that has failed is still present")
     } else if at(probes, path).result.as_ref().is_ok_and(|(_, found)| found.mount_count < last.mount_count) {
         Some("it lacks the drive's last mount")
-    } else if mount::serial_of(path).zip(last.serial.as_ref()).is_some_and(|(found, known)| found != *known) {
-        Some("it is on a disk with another serial number")
     } else {
         None
     }

@@ -13,6 +13,7 @@ use blockd::state_dir::StateDir;
 use blockd::tools::format::{FormatOptions, format};
 use common::{CLUSTER, FakeNode, format_options};
 use node::{DriveState, RETRIES_MAX, RetryRecord, RetryStatus};
+use platform::fingerprint::Fingerprint;
 use proto::DriveId;
 use shard::device::{self, Access};
 use shard::mailbox::Mailbox;
@@ -108,6 +109,7 @@ impl TestShard {
         let mut superblock = blockd::tools::format::read_superblock(&file).unwrap().unwrap();
         superblock.sequence += 1;
         superblock.mount_count += 1;
+        superblock.clean = false;
         std::os::unix::fs::FileExt::write_all_at(&file, superblock.encode().bytes(), 0).unwrap();
     }
     fn retry_status(&self, drive: DriveId) -> Option<RetryStatus> {
@@ -230,6 +232,44 @@ fn retry_refuses_an_older_copy_and_ends_with_the_removal() {
     shard.fail(0, Failure::Removed);
     shard.retry_until(|| shard.retry_status(drive).is_none());
     shard.stop();
+}
+
+#[test]
+fn retry_refuses_a_copy_from_the_current_mount() {
+    let shard = start(vec![]);
+    let drive = shard.known_drive("sdb");
+    shard.search(&[]);
+    shard.count_mount("sdb");
+    shard.copy("sdb", "snapshot");
+    std::fs::remove_file(shard.path("sdb")).unwrap();
+
+    shard.fail(0, Failure::Flush { errno: 5 });
+    shard.retry_until(|| shard.errors().iter().any(|error| error.contains("on another device")));
+    assert_eq!(shard.mounted_at(drive), None);
+    shard.stop();
+}
+
+#[test]
+fn another_device_is_mounted_at_startup_only_after_a_clean_stop_or_on_request() {
+    for is_clean in [true, false] {
+        let shard = start(vec![]);
+        let drive = shard.known_drive("sdb");
+        shard.member.state.set_device(drive, &Fingerprint::of_device(&shard.path("sdb"))).unwrap();
+        if !is_clean {
+            shard.count_mount("sdb");
+        }
+        shard.copy("sdb", "copy");
+        std::fs::remove_file(shard.path("sdb")).unwrap();
+
+        shard.search(&[]);
+        assert_eq!(shard.mounted_at(drive).is_some(), is_clean, "{:?}", shard.errors());
+        if !is_clean {
+            assert!(shard.member.state.has_failed(&drive.to_string()).unwrap());
+            shard.add(&shard.path("copy")).unwrap();
+        }
+        assert_eq!(shard.member.state.device(drive).unwrap(), Fingerprint::of_device(&shard.path("copy")));
+        shard.stop();
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn hung_drive_is_failed_and_its_node_keeps_serving_and_shuts_down() -> Result<()
     let Some(mut disk) = mount(&host)? else { return prerequisites::skip(NEEDS) };
     let cluster = host.cluster(3).start()?;
     let hanging = disk.at().join("drive");
-    cluster.kill("n1")?;
+    cluster.signal("n1", "TERM")?;
     cluster.program("cp").arg("--sparse=always").arg(cluster.drive_path("n1")).arg(&hanging).run()?;
     std::fs::remove_file(cluster.drive_path("n1"))?;
     cluster.edit_config("n1", "\"drive0\"]", &format!("{hanging:?}]\ndrive_timeout_secs = 5"))?;
