@@ -291,7 +291,8 @@ health_codes! {
 
     /// A second host runs with a copy of this node's state directory, and is being refused. The node and its guests
     /// are not affected. Switch the clone off, or run `blockctl node reset` on it. Do not remove or revoke the node,
-    /// because that applies to the original.
+    /// because that applies to the original. A crashed host that starts in new hardware is refused too. Do not reset
+    /// that one; see `docs/guides/nodes-and-drives.md#after-replacing-a-mainboard`.
     NODE_CLONE_REFUSED "A clone of a node is running"
 
     /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach

@@ -24,6 +24,8 @@ const OVERLAP: Span = Span::secs(3);
 const FIND_LEADER: Span = Span::millis(1500);
 /// A process that has not repeated its request for this long is forgotten.
 const FORGET_AFTER: Span = Span::secs(10);
+/// A crashed host with a new mainboard is refused like a clone, and a reset would give up its drives.
+const NEW_HARDWARE: &str = "if you have only replaced the host's hardware, see docs/guides/nodes-and-drives.md#after-replacing-a-mainboard";
 
 /// A process that this leader has not admitted.
 #[derive(Clone, Copy, Debug)]
@@ -162,7 +164,7 @@ impl Core {
                     "A clone of node {} runs at {addresses}, and is refused",
                     state.node_name(node)
                 ),
-                action: "switch the clone off, or run this on the clone: blockctl node reset".into(),
+                action: format!("{NEW_HARDWARE}. Otherwise, run this on the clone: blockctl node reset"),
                 ..Default::default()
             });
         }
@@ -179,6 +181,8 @@ fn deferred(name: &str, address: &str) -> AdminRefusal {
 fn cloned(name: &str) -> AdminRefusal {
     Failure::new(ErrorCode::HOST_IS_CLONE, format!("This host is a clone of node {name}"))
         .cause("another host has been running with a copy of the same state directory")
-        .fix("run blockctl node reset on this host, and add it as a new one")
+        .fix(format!(
+            "{NEW_HARDWARE}. Otherwise, run blockctl node reset on this host, and add it as a new one"
+        ))
         .into()
 }
