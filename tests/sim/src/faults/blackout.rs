@@ -65,6 +65,11 @@ impl Blackout {
     pub fn is_pending(&self) -> bool {
         self.is_scheduled || self.outage.is_some()
     }
+
+    /// Returns whether `host` is the absent host of a blackout in progress.
+    pub fn keeps_off(&self, host: HostIndex) -> bool {
+        self.outage.as_ref().is_some_and(|outage| outage.roles.absent == host)
+    }
 }
 
 impl World {

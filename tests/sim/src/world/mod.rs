@@ -362,6 +362,8 @@ impl World {
             }
             Scheduled::IterationEnd { host, run_id } => self.end_iteration(host, run_id),
             Scheduled::Wake { host, run_id, at } => self.wake(host, run_id, at),
+            // An earlier fault may have scheduled this start. The end of the blackout starts the host instead.
+            Scheduled::Start { host } if self.blackout.keeps_off(host) => {}
             Scheduled::Start { host } => self.start(host),
             Scheduled::Guest { volume } => self.guest_step(volume),
             Scheduled::Attach { volume, host, force } => self.guest_attach(volume, host, force),
