@@ -43,6 +43,19 @@ impl World {
         chunk: ChunkIndex,
         survivors: &[ReplicaLocation],
     ) -> Option<u32> {
+        // The head of a branch without a volume cannot be read, and each drive frees it at its own pace.
+        let views = self.metad.state.views(branch)?;
+        let mut readable = views.retained.iter().map(View::At).chain(views.has_volume.then_some(View::Head));
+        readable.find_map(|view| self.differing_extent_of_view(branch, chunk, survivors, view))
+    }
+
+    fn differing_extent_of_view(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        survivors: &[ReplicaLocation],
+        view: View,
+    ) -> Option<u32> {
         // Of more replicas, the session may not have reached all.
         let &[left, right] = survivors else { return None };
         // Unlike the other properties, this one also looks at a drive that has lost flushed writes.
@@ -50,13 +63,8 @@ impl World {
             let mut stores =
                 self.hosts[index_of(location.node)].shards().iter().flat_map(|node| node.stores());
             let (drive, store) = stores.find(|(drive, _)| *drive == location.drive)?;
-            let blocks = store.blocks(
-                branch,
-                chunk,
-                first..first + BLOCKS_PER_EXTENT,
-                View::Head,
-                self.medium(drive),
-            )?;
+            let blocks =
+                store.blocks(branch, chunk, first..first + BLOCKS_PER_EXTENT, view, self.medium(drive))?;
             Some((store.branch(branch)?.watermarks.durable, Vec::from_iter(blocks)))
         };
 
