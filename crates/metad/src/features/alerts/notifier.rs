@@ -220,7 +220,12 @@ impl Notifier {
                 incidents::confirm(outages, &message, wall_ms());
             }
         }
-        if !self.defers_outage {
+        let is_explained =
+            self.view.outage.as_ref().and_then(|outage| outage.since_ms).is_some_and(|since_ms| {
+                let lasted = Duration::from_millis(wall_ms().abs_diff(since_ms));
+                incidents::explains_outage(&channel.log, &self.members.host_name(), lasted)
+            });
+        if !self.defers_outage && !is_explained {
             incidents::update(outages, &self.outage, wall_ms());
         }
         if self.view.outage.is_none() && channel.delivery.is_none() {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 /// A problem must last this long before it is announced. Restarts and elections cause shorter ones.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+const EXPLAINED_OUTAGE_MAX: Duration = Duration::from_secs(60);
 const DAY_MS: u64 = 86_400_000;
 /// The number of incidents that are kept for a target which has missed them entirely.
 const MISSED_MAX: usize = 32;
@@ -283,6 +284,17 @@ pub fn confirm(log: &mut IncidentLog, message: &Message, now_ms: u64) {
         log.opened = 0;
     }
     log.changes += 1;
+}
+
+/// Returns whether the cluster's log explains why the metad on `host` has been without a leader for `lasted`.
+///
+/// The brief outages of a host with a flapping port add up to an incident, although the leader has reported that host.
+/// A longer outage is never explained, because the other voters may have failed since.
+#[must_use]
+pub fn explains_outage(cluster: &IncidentLog, host: &str, lasted: Duration) -> bool {
+    let own_keys = [codes::NODE_DOWN, codes::NODE_FLAPPING].map(|code| format!("{code}/{host}"));
+    let mut problems = cluster.incidents.iter().flat_map(|incident| &incident.problems);
+    lasted < EXPLAINED_OUTAGE_MAX && problems.any(|old| !old.is_over && own_keys.contains(&old.key))
 }
 
 /// Leaves the outages that `metad` could not deliver to the leader, once there is one again. After a failure of the whole

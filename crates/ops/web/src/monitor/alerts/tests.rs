@@ -250,6 +250,19 @@ fn an_outage_that_no_voter_could_deliver_is_reported_once() {
 }
 
 #[test]
+fn the_incident_of_a_host_explains_only_its_own_brief_outages() {
+    let explains =
+        |scene: &Scene, host, secs| incidents::explains_outage(&scene.log, host, Duration::from_secs(secs));
+    let mut leader = Scene::new();
+    leader.run(20, "NODE_FLAPPING/n2");
+    assert!(explains(&leader, "n2", 8));
+    assert!(!explains(&leader, "n2", 60));
+    assert!(!explains(&leader, "n1", 8));
+    leader.run(100, "");
+    assert!(!explains(&leader, "n2", 8));
+}
+
+#[test]
 fn open_incidents_are_repeated_daily_and_each_week_has_a_summary() {
     for (keys, daily) in [("a", "reminder"), ("", "")] {
         let mut scene = Scene::new();
