@@ -3981,6 +3981,9 @@ pub struct InvitationAccept {
     pub password: ::prost::alloc::string::String,
     #[prost(string, required, tag = "3")]
     pub user: ::prost::alloc::string::String,
+    /// The client's IP address.
+    #[prost(string, optional, tag = "4")]
+    pub address: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for InvitationAccept {
     const NAME: &'static str = "InvitationAccept";
@@ -4002,6 +4005,9 @@ pub struct PasswordLogin {
     pub step: ::core::option::Option<u64>,
     #[prost(string, required, tag = "3")]
     pub user: ::prost::alloc::string::String,
+    /// The client's IP address.
+    #[prost(string, optional, tag = "4")]
+    pub address: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for PasswordLogin {
     const NAME: &'static str = "PasswordLogin";

@@ -2178,6 +2178,10 @@ pub struct Account {
     /// The way in which the user logs in.
     #[prost(message, required, tag = "2")]
     pub credential: Credential,
+    /// The addresses of the latest logins with a password, newest first. Each has its own limit of guesses, so that an
+    /// attacker elsewhere cannot lock the user out.
+    #[prost(string, repeated, tag = "3")]
+    pub familiar: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Account {
     const NAME: &'static str = "Account";

@@ -15,7 +15,11 @@ impl Account {
     /// Returns a login whose sessions have this stamp.
     #[must_use]
     pub fn new(stamp: &[u8], method: Method) -> Account {
-        Account { stamp: stamp.to_vec(), credential: Credential { method: Some(method) } }
+        Account {
+            stamp: stamp.to_vec(),
+            credential: Credential { method: Some(method) },
+            familiar: Vec::new(),
+        }
     }
 
     /// Returns the stamp. `None` means that it has the wrong length, and that no login may succeed.

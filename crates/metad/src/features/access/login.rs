@@ -144,7 +144,8 @@ async fn log_in(metad: ClusterRpc, request: v1::LogInRequest) -> Result<v1::Logi
     let account = roster.access.accounts().get(&name).cloned();
     if invitation.is_empty() {
         let (stamp, step) = metad.members.issuer.verifier.verify(account, request).await.map_err(refusal)?;
-        let op = PasswordLogin { user: name.clone(), stamp: stamp.to_vec(), step };
+        let op =
+            PasswordLogin { user: name.clone(), stamp: stamp.to_vec(), step, address: Some(address.clone()) };
         return commit_login(&metad.members, &name, &address, op.into(), stamp).await;
     }
     let invitation = Fingerprint::of(invitation.as_bytes()).0;
@@ -152,7 +153,12 @@ async fn log_in(metad: ClusterRpc, request: v1::LogInRequest) -> Result<v1::Logi
     let stamp = account.as_ref().and_then(Account::valid_stamp);
     let stamp = stamp.ok_or_else(|| refusal(AccessRefusal::BadInvitation.failure()))?;
     let password = metad.members.issuer.verifier.hash(password).await.map_err(refusal)?;
-    let op = InvitationAccept { user: name.clone(), invitation: invitation.to_vec(), password };
+    let op = InvitationAccept {
+        user: name.clone(),
+        invitation: invitation.to_vec(),
+        password,
+        address: Some(address.clone()),
+    };
     commit_login(&metad.members, &name, &address, op.into(), stamp).await
 }
 

@@ -11,7 +11,7 @@ use schema::access::AccessRefusal;
 use schema::access::login::Stamp;
 use schema::rows::credential::Method;
 use schema::rows::{Account, Password};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -20,32 +20,36 @@ const GUESSES: u32 = 10;
 const GUESS_INTERVAL: Duration = Duration::from_mins(5);
 /// How long an attempt waits for the earlier ones. It must be shorter than one attempt of the leader's client.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of addresses that are remembered for each user.
-const FAMILIAR_MAX: usize = 8;
-
-/// The outcome of a user's earlier logins.
-#[derive(Default)]
-struct History {
-    /// Each of these addresses has a limit of its own, so that an attacker's guesses do not lock the user out there.
-    familiar: VecDeque<String>,
-    /// The latest code's time step. Without a leader, the metadata cannot record it.
-    last_step: u64,
-}
 
 struct State {
     guesses: Throttle<[u8; 32]>,
-    histories: BTreeMap<Stamp, History>,
+    /// The guesses from the addresses in [`Account::familiar`]. Strangers cannot fill this table with invented names.
+    familiar_guesses: Throttle<[u8; 32]>,
+    /// The time step of each user's latest code. Without a leader, the metadata cannot record it.
+    last_steps: BTreeMap<Stamp, u64>,
 }
 
 /// Verifies passwords. Clones share their state, which exists only in memory.
 #[derive(Clone)]
-pub struct Verifier(Arc<Mutex<State>>);
+pub struct Verifier {
+    state: Arc<Mutex<State>>,
+    /// Attempts from unfamiliar addresses queue here first, so that a flood of them does not delay the others.
+    strangers: Arc<Mutex<()>>,
+}
 
 impl Default for Verifier {
     fn default() -> Verifier {
-        let state = State { guesses: Throttle::new(GUESSES, GUESS_INTERVAL), histories: BTreeMap::new() };
-        Verifier(Arc::new(Mutex::new(state)))
+        let state = State {
+            guesses: Throttle::new(GUESSES, GUESS_INTERVAL),
+            familiar_guesses: Throttle::new(GUESSES, GUESS_INTERVAL),
+            last_steps: BTreeMap::new(),
+        };
+        Verifier { state: Arc::new(Mutex::new(state)), strangers: Arc::default() }
     }
+}
+
+fn is_familiar(account: Option<&Account>, request: &LogInRequest) -> bool {
+    account.is_some_and(|account| account.familiar.contains(&request.address))
 }
 
 impl Verifier {
@@ -55,7 +59,7 @@ impl Verifier {
         work: impl FnOnce(&mut State) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let mut state =
-            tokio::time::timeout(TURN_TIMEOUT, self.0.clone().lock_owned()).await.map_err(|_| busy())?;
+            tokio::time::timeout(TURN_TIMEOUT, self.state.clone().lock_owned()).await.map_err(|_| busy())?;
         in_background(move || work(&mut state)).await?
     }
 
@@ -68,6 +72,11 @@ impl Verifier {
         account: Option<Account>,
         request: LogInRequest,
     ) -> Result<(Stamp, Option<u64>), Failure> {
+        let _place = if is_familiar(account.as_ref(), &request) {
+            None
+        } else {
+            Some(tokio::time::timeout(TURN_TIMEOUT, self.strangers.lock()).await.map_err(|_| busy())?)
+        };
         self.in_turn(move |state| {
             state.verify(account.as_ref(), &request, Instant::now(), platform::wall_ms())
         })
@@ -93,7 +102,7 @@ impl Verifier {
     /// # Errors
     /// Fails if there have been too many.
     pub async fn count_change(&self, user: &str) -> Result<(), Failure> {
-        self.0.lock().await.guesses.charge(schema::audit::hash(&["change", user]), Instant::now())
+        self.state.lock().await.guesses.charge(schema::audit::hash(&["change", user]), Instant::now())
     }
 }
 
@@ -117,12 +126,14 @@ impl State {
         let wrong = || AccessRefusal::BadLogin.failure();
         let account = account.filter(|account| account.valid_stamp().is_some());
         let stamp = account.and_then(Account::valid_stamp).unwrap_or_default();
-        let is_familiar =
-            self.histories.get(&stamp).is_some_and(|history| history.familiar.contains(address));
-        let place = if is_familiar { address.as_str() } else { "" };
+        let (guesses, place) = if is_familiar(account, request) {
+            (&mut self.familiar_guesses, address.as_str())
+        } else {
+            (&mut self.guesses, "")
+        };
         // The stamp is part of the key, so that a reset of the password also lifts the limit.
         let key = schema::audit::hash(&[hex::encode(stamp).as_str(), place, name.as_str()]);
-        self.guesses.charge(key, now)?;
+        guesses.charge(key, now)?;
         let Some(Method::Password(Password { hash: stored, totp: factor })) =
             account.and_then(Account::method)
         else {
@@ -130,18 +141,14 @@ impl State {
             return Err(wrong());
         };
         Argon2::default().verify_password(password.as_bytes(), stored.as_str()).map_err(|_| wrong())?;
-        let history = self.histories.entry(stamp).or_default();
+        let last_step = self.last_steps.entry(stamp).or_default();
         if let Some(factor) = factor {
-            let used = history.last_step.max(factor.last_step);
-            history.last_step =
+            let used = factor.last_step.max(*last_step);
+            *last_step =
                 totp::step_of(&factor.secret, code, wall_ms).filter(|step| *step > used).ok_or_else(wrong)?;
         }
-        if !is_familiar {
-            history.familiar.push_front(address.clone());
-            history.familiar.truncate(FAMILIAR_MAX);
-        }
-        self.guesses.refund(&key);
-        Ok((stamp, factor.is_some().then_some(history.last_step)))
+        guesses.refund(&key);
+        Ok((stamp, factor.is_some().then_some(*last_step)))
     }
 }
 
@@ -154,7 +161,9 @@ mod tests {
         let verifier = Verifier::default();
         let hash = verifier.hash("the right password".into()).await.unwrap();
         assert!(hash.starts_with("$argon2id$v=19$m=19456,t=2,p=1$"));
-        let account = Account::new(&[1; 32], Method::Password(Password { hash, totp: None }));
+        let mut account = Account::new(&[1; 32], Method::Password(Password { hash, totp: None }));
+        // Like that of a new leader, this verifier has not seen the earlier login.
+        account.familiar.push("10.0.0.100".into());
         let attempt = async |password: &str, host: u32| {
             let request = LogInRequest {
                 password: password.into(),
@@ -163,11 +172,11 @@ mod tests {
             };
             verifier.verify(Some(account.clone()), request).await.err().map(|failure| failure.code)
         };
-        assert_eq!(attempt("the right password", 100).await, None);
         for host in 0..GUESSES {
             assert_eq!(attempt("a guess", host).await, Some(ErrorCode::LOGIN_FAILED));
         }
         assert_eq!(attempt("the right password", 99).await, Some(ErrorCode::TOO_MANY_LOGINS));
+        let _flood = verifier.strangers.lock().await;
         assert_eq!(attempt("the right password", 100).await, None);
     }
 }

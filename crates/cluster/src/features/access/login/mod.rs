@@ -24,6 +24,8 @@ use schema::rows::{Account, Invitation, Password};
 
 /// How long an invitation is valid, in milliseconds.
 pub const INVITATION_TTL_MS: u64 = 24 * 3_600_000;
+/// The number of addresses that are remembered for each user.
+const FAMILIAR_MAX: usize = 8;
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.command::<UserInvite>();
@@ -48,7 +50,20 @@ impl Tables {
 
     /// Adds or replaces a login. A different stamp ends the user's sessions.
     fn put_account(&mut self, user: &str, stamp: &[u8], method: Method) {
-        self.accounts.insert(user.into(), Account::new(stamp, method));
+        // A reset forgets the addresses, because one of them may be that of a thief.
+        let old = self.accounts.get(user).filter(|_| matches!(method, Method::Password(_)));
+        let familiar = old.map(|account| account.familiar.clone()).unwrap_or_default();
+        self.accounts.insert(user.into(), Account { familiar, ..Account::new(stamp, method) });
+    }
+
+    /// Records the address from which an existing user has logged in.
+    fn remember_address(&mut self, user: &str, address: Option<&String>) {
+        let Some((account, address)) = self.accounts.get(user).zip(address) else { return };
+        let mut account = account.clone();
+        account.familiar.retain(|known| known != address);
+        account.familiar.insert(0, address.clone());
+        account.familiar.truncate(FAMILIAR_MAX);
+        self.accounts.insert(user.into(), account);
     }
 }
 
@@ -107,6 +122,7 @@ impl Apply for InvitationAccept {
         let stamp = state.access().accounts[&name].stamp.clone();
         let password = Password { hash: self.password.clone(), totp: None };
         state.features.access.put_account(&name, &stamp, Method::Password(password));
+        state.features.access.remember_address(&name, self.address.as_ref());
         conclude(state, at, LoginEvent::PasswordSet { name }.into())
     }
 
@@ -130,6 +146,7 @@ impl Apply for PasswordLogin {
                 self.step.filter(|step| *step > totp.last_step).ok_or(AccessRefusal::BadLogin)?;
             state.features.access.put_account(&name, &self.stamp, Method::Password(password));
         }
+        state.features.access.remember_address(&name, self.address.as_ref());
         conclude(state, at, LoginEvent::LoggedIn { name }.into())
     }
 

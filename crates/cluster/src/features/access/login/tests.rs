@@ -53,7 +53,12 @@ fn invite(user: &str) -> UserInvite {
 }
 
 fn accept(user: &str) -> InvitationAccept {
-    InvitationAccept { user: user.into(), invitation: INVITATION.to_vec(), password: "hunter2".into() }
+    InvitationAccept {
+        user: user.into(),
+        invitation: INVITATION.to_vec(),
+        password: "hunter2".into(),
+        address: None,
+    }
 }
 
 fn set_role(user: &str, role: &str) -> UserRoleSet {
@@ -117,12 +122,31 @@ fn a_verified_login_overtakes_neither_a_new_factor_nor_its_own_code_nor_a_reset(
     let totp = Some(Totp { secret: String::new(), last_step: 5 });
     run(&mut world, TotpSet { user: "ann".into(), stamp: STAMP.to_vec(), totp, next: vec![3; 32] }).unwrap();
     assert_eq!(world.state.access().stamped(&STAMP), None);
-    let log_in = |step| PasswordLogin { user: "ann".into(), stamp: vec![3; 32], step };
+    let log_in = |step| PasswordLogin { user: "ann".into(), stamp: vec![3; 32], step, address: None };
     let results = [None, Some(5), Some(6), Some(6)].map(|step| run(&mut world, log_in(step)).is_ok());
     assert_eq!(results, [false, false, true, false]);
     run(&mut world, UserInvite { stamp: vec![2; 32], reset: true, ..invite("ann") }).unwrap();
     run(&mut world, accept("ann")).unwrap();
     assert_eq!(run(&mut world, log_in(Some(7))), Err(AccessRefusal::BadLogin));
+}
+
+#[test]
+fn the_latest_addresses_are_replicated_and_outlast_a_new_password_but_not_a_reset() {
+    let mut world = invited();
+    let familiar = |world: &World| world.state.access().accounts()["ann"].familiar.join(" ");
+    run(&mut world, InvitationAccept { address: Some("home".into()), ..accept("ann") }).unwrap();
+    assert_eq!(familiar(&world), "home");
+    for address in "a b c home d e f g h h".split(' ') {
+        let address = Some(address.to_owned());
+        run(&mut world, PasswordLogin { user: "ann".into(), stamp: STAMP.to_vec(), step: None, address })
+            .unwrap();
+    }
+    let change =
+        PasswordSet { user: "ann".into(), stamp: STAMP.to_vec(), password: "new".into(), next: vec![3; 32] };
+    run(&mut world, change).unwrap();
+    assert_eq!(familiar(&world), "h g f e d home c b");
+    run(&mut world, UserInvite { reset: true, ..invite("ann") }).unwrap();
+    assert_eq!(familiar(&world), "");
 }
 
 #[test]
