@@ -29,6 +29,8 @@ pub const SET_LIMITS: Privilege =
 /// A provisioner may, because it can read the volumes that it may clone.
 pub const COPY_OUT: Privilege =
     only(Callers::CLUSTER_ADMINS.and(Callers::PROVISIONERS), "copy a volume into or out of a project");
+/// Renaming or restoring a volume into another project, whose limits and members then apply to it.
+pub const CHANGE_PROJECT: Privilege = only(Callers::CLUSTER_ADMINS, "move a volume into or out of a project");
 /// Cancelling a job that only an administrator or a schedule can start, such as a drain.
 pub const CANCEL_CLUSTER_JOB: Privilege = only(Callers::CLUSTER_ADMINS, "cancel a job that it cannot start");
 /// Reading the metrics page of a daemon, which mixes all projects.

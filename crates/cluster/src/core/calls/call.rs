@@ -11,7 +11,7 @@ use schema::access::AccessRefusal;
 use schema::calls::Method;
 use schema::refusal::AdminRefusal;
 use schema::request::Request;
-use schema::roles::privileges::{ERASE, FORCE, Privilege};
+use schema::roles::privileges::{CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, Privilege};
 use schema::roles::{Principal, Role};
 use schema::{Any, v1};
 use std::collections::BTreeMap;
@@ -116,12 +116,16 @@ impl Call {
         self.caller.as_ref().and_then(Scope::of)
     }
 
-    /// Fails unless the caller has the privilege. Erasing and forcing also need a fresh login.
+    /// Fails unless the caller has the privilege. Erasing, forcing and giving data other readers also need a fresh login.
     pub fn require(&self, privilege: Privilege) -> Result<()> {
         if let Some(scope) = self.scope() {
             scope.require(privilege)?;
         }
-        if [ERASE, FORCE].contains(&privilege) { self.require_fresh_login() } else { Ok(()) }
+        if [ERASE, FORCE, COPY_OUT, CHANGE_PROJECT].contains(&privilege) {
+            self.require_fresh_login()
+        } else {
+            Ok(())
+        }
     }
 
     /// Fails if the caller uses a dashboard session with an old login, whatever its role.

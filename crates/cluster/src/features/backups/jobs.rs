@@ -143,7 +143,12 @@ pub fn plan_restore<'a>(
     let repository = cx.repository(repository.as_deref())?;
     // The daemon would resolve a name later and with the rights of root, so other callers get a backup by its ID.
     if let Err(denial) = cx.require(COPY_OUT) {
-        let found = find_backup(cx, &repository, &backup)?;
+        // With a fresh login, this caller could restore any backup with any properties.
+        let lacks_only_login = denial.code() == ErrorCode::FRESH_LOGIN_REQUIRED;
+        let found = match find_backup(cx, &repository, &backup) {
+            Err(_) if lacks_only_login => return Err(denial),
+            found => found?,
+        };
         // A volume that this cluster does not have is in none of its projects, whatever its name was.
         let origin = cx.origin_or_heir(found);
         let origin_name = origin.map_or("", |(_, name)| name);
@@ -152,7 +157,7 @@ pub fn plan_restore<'a>(
         }
         backup = found.id.clone();
         // The backup may be from before an administrator lowered the volume's limits or changed its class.
-        if project_of(&volume).is_some() {
+        if project_of(&volume).is_some() && !lacks_only_login {
             // A recovery, like a clone, also keeps the volume's own limits. After an earlier recovery, that volume is
             // no longer the backup's origin.
             let recovered = recovery.and_then(|_| cx.state.volume_named(cx.owner(found)?)).map(|(id, _)| id);

@@ -87,6 +87,10 @@ fn define(
     {
         call.require(SET_LIMITS)?;
     }
+    // Without encryption, whoever has a drive can read the future volumes.
+    if mode == WriteMode::Update && edits.contains_key(&Property::Encryption) {
+        call.require_fresh_login()?;
+    }
     if mode == WriteMode::Replace || (mode == WriteMode::Update && sets_window(&edits)) {
         call.require_fresh_login()?;
     }

@@ -12,7 +12,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size, check_volume_name};
 use crate::core::placement::plan::Plan;
 use crate::core::sessions::in_use::Part;
-use crate::features::{projects, rewind};
+use crate::features::projects;
 use crate::registry::{Context, Registry, View};
 use crate::stored::{Class, Flatten, Migrate, VolumeRename, VolumeResize, VolumeShrink};
 use errors::{ErrorCode, Failure};
@@ -20,14 +20,11 @@ use proto::control::WatchUpdate;
 use proto::{Geometry, NodeId};
 use schema::refusal::{AdminRefusal, PoolRefusal};
 use schema::roles::Callers;
-use schema::roles::privileges::{ERASE, FORCE, Privilege};
+use schema::roles::privileges::{CHANGE_PROJECT, ERASE, FORCE, Privilege};
 use schema::{rpc, v1};
 
 /// Making a volume smaller.
 const SHRINK: Privilege = Privilege { callers: Callers::OPERATORS, action: "shrink volumes" };
-/// Renaming or restoring a volume into another project, whose limits and members then apply to it.
-pub(super) const CHANGE_PROJECT: Privilege =
-    Privilege { callers: Callers::CLUSTER_ADMINS, action: "move a volume into or out of a project" };
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CreateVolume, create, finish::created).issues_numbers().sees_dry_run();
@@ -154,18 +151,13 @@ fn rename(
     request: v1::RenameVolumeRequest,
 ) -> Result<Reply<v1::Done>> {
     let v1::RenameVolumeRequest { name: from, to, expected_id, .. } = request;
-    let changes_project = changes_readers(&from, &to);
-    if changes_project {
+    if changes_readers(&from, &to) {
         call.require(CHANGE_PROJECT)?;
     }
     check_volume_name(&to)?;
     let volume = find_volume(cx.state, &from)?;
     if expected_id.is_some_and(|id| id != volume.0) {
         return Err(AdminRefusal::Changed { name: from });
-    }
-    // The volume may have inherited its rewind window from the project that it leaves.
-    if changes_project && rewind::rewind_window_ms(cx.state, volume) > 0 {
-        call.require_fresh_login()?;
     }
     if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Contents) {
         return Ok(Reply::Wait(until));

@@ -5,8 +5,8 @@ use crate::testing::fleet::{Fleet, user};
 use crate::testing::requests::{
     cancel_request, clone_message, config_with, configure_request, copies_request, delete_request,
     delete_snapshot_request, drain_node_request, marked_snapshot_request, min_in_sync_request, parse_pairs,
-    rename_request, rename_snapshot_request, rollback_request, shrink_request, snapshot_name,
-    snapshot_request, snapshot_request_for, takeover_request,
+    rename_request, rename_snapshot_request, restore_request, rollback_request, shrink_request,
+    snapshot_name, snapshot_request, snapshot_request_for, takeover_request,
 };
 use crate::{Caller, Request};
 use errors::ErrorCode;
@@ -83,6 +83,26 @@ fn a_change_that_can_shorten_a_rewind_history_needs_a_fresh_login() {
         update_project("rewind=5m"),
     ];
     assert_refused(admin_with_old_login(), &requests, ErrorCode::FRESH_LOGIN_REQUIRED);
+}
+
+#[test]
+fn a_change_in_who_can_read_data_needs_a_fresh_login() {
+    let mut fleet = site();
+    for name in ["plain", "deleted"] {
+        fleet.create_with(name, 8, "").unwrap();
+    }
+    fleet.code(delete_request("deleted", false, false)).unwrap();
+    fleet.caller = Some(admin_with_old_login());
+    for request in [
+        rename_request("plain", "lab/plain"),
+        restore_request("deleted", Some("lab/deleted")),
+        Request::new(rpc::CloneVolume, clone_message("plain", None, "lab/clone")),
+        update_project("encryption=off"),
+    ] {
+        assert_eq!(fleet.code(request.clone()), Err(ErrorCode::FRESH_LOGIN_REQUIRED), "{request:?}");
+    }
+    fleet.code(rename_request("plain", "renamed")).unwrap();
+    fleet.code(restore_request("deleted", None)).unwrap();
 }
 
 #[test]

@@ -1,16 +1,17 @@
 //! The leader's decisions about backups and lifecycle rules.
 
 use crate::features::backups::backup_state;
-use crate::testing::fleet::Fleet;
+use crate::testing::fleet::{Fleet, user};
 use crate::testing::requests::{
     backup_request, balance_request, cancel_request, parse_pairs, policy_request, row_request,
 };
 use crate::testing::{message_of, task_op};
-use crate::{AdminRefusal, MetaState, Request, Token};
+use crate::{AdminRefusal, Caller, MetaState, Request, Token};
 use errors::ErrorCode;
 use proto::{JobId, Span};
 use schedule::calendar::DAY;
 use schema::backups::volume_record_name;
+use schema::roles::Role;
 use schema::rows::task_work::Work;
 use schema::rows::{CatalogEntry, DaemonStatus, PolicyStatus, RepositoryConfig, ScanWork, VolumeStatus};
 use schema::{rpc, v1};
@@ -57,6 +58,17 @@ pub(super) fn named(name: &str) -> v1::NameRequest {
 
 pub(super) fn pending(fleet: &Fleet) -> Vec<String> {
     backup_state(&fleet.state).pending_tasks().map(|task| task.work.target()).collect()
+}
+
+#[test]
+fn restoring_a_backup_of_unknown_readers_needs_a_fresh_login() {
+    let mut fleet = fleet();
+    let restore =
+        v1::StartRestoreRequest { backup: "prod/db".into(), name: "copy".into(), ..Default::default() };
+    for (is_stale, expected) in [(true, Err(ErrorCode::FRESH_LOGIN_REQUIRED)), (false, Ok(()))] {
+        fleet.caller = Some(Caller { is_stale, ..user(Role::Admin, None) });
+        assert_eq!(fleet.code(Request::new(rpc::StartRestore, restore.clone())), expected);
+    }
 }
 
 #[test]

@@ -8,11 +8,10 @@ use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::sessions::in_use::Part;
 use crate::features::volumes::Leader;
-use crate::features::volumes::calls::CHANGE_PROJECT;
 use crate::registry::{Context, Registry, View};
 use crate::stored::{VolumeDelete, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
 use schema::refusal::AdminRefusal;
-use schema::roles::privileges::{ERASE, FORCE};
+use schema::roles::privileges::{CHANGE_PROJECT, ERASE, FORCE};
 use schema::{rpc, v1};
 
 pub(crate) fn register(registry: &mut Registry<Leader>) {
