@@ -4,12 +4,14 @@ use super::Leader;
 use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
 use super::schedules::WAIT_INTERVAL;
+use crate::core::branches::seal::commands::GROUP_MAX;
 use crate::core::calls::call::Result;
 use crate::core::schedules::action::{Action, Run, Slot, WHOLE_CLUSTER};
 use crate::features::publications;
 use crate::registry::Context;
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
+use proto::names::project_of;
 use proto::text::{count, format_date};
 use schedule::calendar::{HOUR, MINUTE};
 use schema::backups::guard::is_in_future;
@@ -21,7 +23,7 @@ use schema::rows::{
     RepositoryConfig, ScheduleRow, Selection, StartBackups, StartDrills, VolumeStatus,
 };
 use schema::v1::{self, EventKind};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A plan starts no more backups or drills after this many volumes, which keeps its commit below the limit of 1 MiB.
 const TASKS_MAX: usize = 600;
@@ -266,6 +268,15 @@ pub fn release_from_backups<'a>(cx: &'a BackupContext, request: v1::NameRequest)
     Ok(plan)
 }
 
+/// Splits a group by project. Its members fail together, and any project can give its volumes the selected labels.
+fn by_project(volumes: Vec<String>) -> Vec<Vec<String>> {
+    let mut groups = BTreeMap::<Option<String>, Vec<String>>::new();
+    for name in volumes {
+        groups.entry(project_of(&name).map(String::from)).or_default().push(name);
+    }
+    groups.into_values().collect()
+}
+
 /// Starts the next backups of a run, except for those that are `queued`.
 fn backups<'a>(
     cx: &'a BackupContext,
@@ -286,13 +297,15 @@ fn backups<'a>(
     };
     let remaining = usize::try_from(run.unsubmitted).unwrap_or(usize::MAX);
     let rest = run.volumes.split_off(run.volumes.len().saturating_sub(remaining));
-    let groups = if policy.group && !rest.is_empty() { vec![rest] } else { cx.by_guest(&rest) };
+    let groups = if policy.group { by_project(rest) } else { cx.by_guest(&rest) };
     // The metadata goes first, because it holds the keys of the encrypted volumes.
     let mut works =
         vec![Work::Metadata(MetadataWork { repository: policy.repository.clone(), only_new_keys: true })];
     let mut submitted = 0;
     let mut unsubmitted = 0;
-    for members in groups {
+    for mut members in groups {
+        // The job of a group that is too large fails in any case, but must fit into the command that starts the others.
+        members.truncate(GROUP_MAX + 1);
         if submitted < TASKS_MAX {
             submitted += members.len();
             works.push(backup(&members));

@@ -13,7 +13,7 @@ use schedule::calendar::{DAY, HOUR, MINUTE};
 use schema::backups::state::SharedRow;
 use schema::backups::volume_record_name;
 use schema::rows::{
-    BackupPolicy, CatalogEntry, DaemonStatus, RepositoryConfig, RepositoryStatus, VolumeStatus,
+    BackupPolicy, CatalogEntry, DaemonStatus, Owner, RepositoryConfig, RepositoryStatus, VolumeStatus,
 };
 use schema::v1::JobKind;
 use schema::{rpc, v1};
@@ -91,6 +91,23 @@ fn runs_that_conflict_are_retried_at_once() {
     fleet.run(Span::secs(10));
     assert!(claims(&fleet).len() > 20, "the stalled plans have seen the same last job");
     assert_eq!(pending(&fleet).len(), 21);
+}
+
+#[test]
+fn a_project_cannot_join_the_group_of_another() {
+    let mut fleet = fleet();
+    for project in ["ci", "prod"] {
+        fleet.define(Owner::Project, project, "").unwrap();
+    }
+    for name in ["ci/a", "ci/b", "prod/db", "prod/wal"] {
+        fleet.ready(name, 1);
+    }
+    let volumes = vec!["ci/*".into(), "prod/*".into()];
+    set_policy(&mut fleet, v1::BackupPolicySpec { group: true, volumes, ..spec("p", "yearly", None) });
+    fleet.call(rpc::RunBackupPolicy, named("p")).unwrap();
+    let state = backup_state(&fleet.state);
+    let groups = state.pending_tasks().map(|task| task.work.volumes().join(" "));
+    assert_eq!(Vec::from_iter(groups.filter(|names| !names.is_empty())), ["ci/a ci/b", "prod/db prod/wal"]);
 }
 
 #[test]
