@@ -10,6 +10,7 @@ use client::backup_rows::Commit;
 use client::control::Rpc;
 use errors::ErrorCode;
 use proto::JobId;
+use proto::names::project_of;
 use schema::backups::state::{BackupState, Task};
 use schema::rows::task_work::Work;
 use schema::rows::{Attempts, DaemonStatus, Need, RepositoryConfig};
@@ -127,6 +128,26 @@ fn unblocked(mut tasks: Vec<Task>) -> Vec<Task> {
     tasks
 }
 
+/// Orders tasks by urgency. Projects take turns, so that the long queue of one does not hold up the others.
+fn sort_for_claiming(tasks: &mut [Task]) {
+    let mut counts = BTreeMap::new();
+    let mut turns = BTreeMap::new();
+    for task in tasks.iter() {
+        let volume = match &task.work {
+            Work::Restore(work) => Some(&work.volume),
+            work => work.volumes().first(),
+        };
+        let project = volume.and_then(|name| project_of(name)).map(String::from);
+        let count = counts.entry((project, is_background(&task.work))).or_insert(0_usize);
+        *count += 1;
+        turns.insert(task.id, *count);
+    }
+    // Waiting tasks go last and take turns, because the lowest version is that of the oldest attempt.
+    tasks.sort_by_key(|task| {
+        ((task.attempts.waits > 0).then_some(task.version), is_background(&task.work), turns[&task.id])
+    });
+}
+
 struct Running {
     thread: JoinHandle<()>,
     is_short: bool,
@@ -174,10 +195,7 @@ impl Runner {
         self.seen = tasks.iter().map(since).collect();
         let running = tasks.iter().filter(|task| task.state() == JobState::Running);
         let busy_nodes: BTreeSet<String> = running.map(|task| task.attempts.node.clone()).collect();
-        // Waiting tasks go last and take turns, because the lowest version is that of the oldest attempt.
-        tasks.sort_by_key(|task| {
-            ((task.attempts.waits > 0).then_some(task.version), is_background(&task.work))
-        });
+        sort_for_claiming(&mut tasks);
         let mut guests = None;
         for task in tasks {
             let id = task.id;
@@ -493,6 +511,14 @@ mod tests {
             backup(5, &["c"], JobState::Queued),
         ];
         assert_eq!(Vec::from_iter(unblocked(tasks).iter().map(|task| task.id.0)), [2, 5]);
+    }
+
+    #[test]
+    fn projects_take_turns() {
+        let queue = [(1, "ci/a"), (2, "ci/b"), (3, "ci/c"), (4, "prod/db")];
+        let mut tasks = queue.map(|(id, name)| backup(id, &[name], JobState::Queued));
+        sort_for_claiming(&mut tasks);
+        assert_eq!(tasks.map(|task| task.id.0), [1, 4, 2, 3]);
     }
 
     #[test]
