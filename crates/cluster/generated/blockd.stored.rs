@@ -4429,6 +4429,40 @@ impl ::prost::Name for VolumeExpire {
         "/blockd.stored.VolumeExpire".into()
     }
 }
+/// The data by which one copy of a volume and its snapshots exceeds the volume's size.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Surplus {
+    #[prost(uint64, required, tag = "1")]
+    pub bytes: u64,
+}
+impl ::prost::Name for Surplus {
+    const NAME: &'static str = "Surplus";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Surplus".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Surplus".into()
+    }
+}
+/// Records a measurement of a volume's `Surplus`.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct SurplusSet {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(uint64, required, tag = "2")]
+    pub bytes: u64,
+}
+impl ::prost::Name for SurplusSet {
+    const NAME: &'static str = "SurplusSet";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.SurplusSet".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.SurplusSet".into()
+    }
+}
 /// Creates a volume or a clone, and opens the maintenance session that creates its replica records. The proposer has
 /// resolved the defaults of its class and its project. The result is a `v1.VolumeCreated`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4893,7 +4927,7 @@ impl ::prost::Name for VolumePurge {
         "/blockd.stored.VolumePurge".into()
     }
 }
-/// Erases a volume from the trash because a guest's write needs space on `drive`. It has no effect unless the volume's
+/// Erases a volume from the trash because space is short on `drive`. It has no effect unless the volume's
 /// latest deletion is the one at the log index `trashed`.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct TrashEvict {

@@ -405,6 +405,7 @@ health_codes! {
 
     /// A drive is above `warn_percent`, and holds volumes that are in the trash. When a guest's write finds the drive
     /// full, these volumes are erased, oldest first. Restore those that you still need, and free space or add drives.
+    /// The guest's own project goes before others. Trash beyond a project's quota already goes above `critical_percent`.
     /// With the setting `trash_gives_way=off`, the trash stays and the write fails instead.
     TRASH_AT_RISK "Volumes in the trash may be erased early"
 

@@ -264,7 +264,8 @@ error_codes! {
     VOLUME_TOO_LARGE = 2704, FULL, "Volume would be too large"
 
     /// The sizes of a project's volumes must not add up to more than its `quota`, however little of them is in use.
-    /// `blockctl project show` gives both figures. Volumes in the trash do not count.
+    /// `blockctl project show` gives both figures. Its snapshots, and the deleted volumes that cannot be erased early, may
+    /// hold as much again.
     PROJECT_QUOTA = 2705, FULL, "Project's quota is exceeded"
 
     /// The project sets `overcommit`. The sizes of all volumes in the pool, including those of other projects,

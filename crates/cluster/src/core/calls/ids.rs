@@ -88,6 +88,8 @@ pub(crate) enum ProposalKey {
     Backlog,
     /// The early end of rewind points, or of a volume in the trash, whose space is needed.
     Evict,
+    /// The measured space of a volume's snapshots.
+    Surplus(proto::VolumeId),
     /// The move of an expired volume to the trash.
     Expire(proto::VolumeId),
     /// A run of a schedule on this volume and the rest of its group, or on the whole cluster.

@@ -17,6 +17,7 @@ mod commands;
 mod encryption;
 mod expiry;
 mod media;
+mod old_data;
 mod privileges;
 mod quota;
 mod resolve;
@@ -31,6 +32,7 @@ pub(crate) use commands::{
     edited_settings, end_unintended_expiry,
 };
 pub use media::volumes_on_slow_media;
+pub(crate) use old_data::{check_old_data, keeps_too_much, project_of_volume, surplus, with_quota};
 pub(crate) use privileges::{changes_limits, default_class, sets_window};
 pub(crate) use quota::{
     NewVolume, check_arrival, check_growth, check_joint_demand, check_rename, check_snapshot_limit,
@@ -50,7 +52,9 @@ use crate::core::leader::Notice;
 use crate::core::placement::plan::Plan;
 use crate::registry::{Context, Feature, Phase, Registry};
 use crate::state::MetaState;
-use crate::stored::{Class, DefinitionDelete, DefinitionSet, VolumeConfig, VolumeCreate, VolumeExpire};
+use crate::stored::{
+    Class, DefinitionDelete, DefinitionSet, Surplus, SurplusSet, VolumeConfig, VolumeCreate, VolumeExpire,
+};
 use expiry::ExpiryTimer;
 use proto::keys::WrappedKey;
 use proto::{Geometry, Time, VolumeId};
@@ -108,6 +112,7 @@ schema::tables! {
         /// A class with the name of a preset replaces that preset.
         classes: Table<String, Definition>,
         volumes: Table<VolumeId, VolumeConfig>,
+        surpluses: Table<VolumeId, Surplus>,
     }
 }
 
@@ -122,6 +127,7 @@ impl Feature for Leader {
         registry.command::<DefinitionSet>();
         registry.command::<DefinitionDelete>();
         registry.command::<VolumeExpire>();
+        registry.command::<SurplusSet>();
         calls::register(registry);
         registry.hooks(&Reactions);
     }
@@ -147,14 +153,19 @@ struct Reactions;
 
 impl Hooks for Reactions {
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
-        let all_exist =
-            state.features.projects.volumes.keys().all(|volume| state.any_volume(*volume).is_some());
+        let tables = &state.features.projects;
+        let all_exist = tables
+            .volumes
+            .keys()
+            .chain(tables.surpluses.keys())
+            .all(|volume| state.any_volume(*volume).is_some());
         if all_exist { Ok(()) } else { Err("an unknown volume has properties or labels") }
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {
         if let Fact::VolumeErased(volume) = fact {
             state.features.projects.volumes.remove(&volume);
+            state.features.projects.surpluses.remove(&volume);
         }
     }
 }

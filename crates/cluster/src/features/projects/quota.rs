@@ -4,6 +4,7 @@
 //! together.
 
 use super::encryption::{check_encrypted, is_fully_encrypted};
+use super::old_data::{check_old_data, project_of_volume};
 use super::resolve::{layers, layers_of, own_properties, project, volumes_of_project};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::snapshots;
@@ -131,6 +132,9 @@ fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume])
             );
         }
     }
+    if demand.volume.is_none() {
+        check_old_data(state, project_of(name))?;
+    }
     if let Some((limit, _)) = layers.number(Property::Overcommit) {
         let is_scratch = |id| state.hold(id).is_some_and(|hold| hold.kind() == HoldKind::Drill);
         let others = state
@@ -164,6 +168,9 @@ pub(crate) fn check_snapshot_limit(
     volume: VolumeId,
     policy: Option<ScheduleId>,
 ) -> Result<(), AdminRefusal> {
+    if policy.is_none() {
+        check_old_data(state, project_of_volume(state, volume))?;
+    }
     let Some((limit, source)) = layers_of(state, volume).number(Property::MaxSnapshots) else {
         return Ok(());
     };

@@ -34,6 +34,7 @@ use proto::control::MetaResponse;
 use recover::Recoveries;
 use schema::v1;
 use space::SpaceMeasurements;
+use space::surplus::Surpluses;
 use trash::TrashTimer;
 
 schema::tables! {
@@ -49,6 +50,7 @@ pub(crate) struct Leader {
     shortages: Shortages,
     trash_timer: TrashTimer,
     spaces: SpaceMeasurements,
+    surpluses: Surpluses,
 }
 
 impl Feature for Leader {
@@ -85,6 +87,7 @@ impl Feature for Leader {
             Phase::Timers => {
                 self.trash_timer.maintain(cx);
                 self.recoveries.maintain(cx);
+                self.surpluses.maintain(cx, &mut self.spaces);
             }
             Phase::Relief => self.shortages.relieve_critical_drives(cx, &mut self.spaces),
             Phase::Measurements => self.spaces.maintain(cx),
@@ -106,6 +109,7 @@ impl Feature for Leader {
                 self.shortages = Shortages::default();
                 self.trash_timer = TrashTimer::default();
                 self.spaces = SpaceMeasurements::default();
+                self.surpluses = Surpluses::default();
             }
             Notice::LostLeader => self.clones.abandon(cx),
             Notice::NeedSpace { token, branch, epoch, drives } => {

@@ -44,6 +44,8 @@ pub const SYSTEM_SNAPSHOTS_MAX: usize = 2000;
 /// The number of safety snapshots at which a volume's rollbacks are refused. It is low because an operator can create
 /// them outside the quotas.
 pub const SAFETY_SNAPSHOTS_MAX: usize = 100;
+/// A volume may have this many even if its project keeps too much old data, so that a recovery remains possible.
+const SAFETY_SNAPSHOTS_GRANTED: usize = 3;
 /// The length of the suffix that snapshot names add to the policy's name, such as `-20261122-0304.2`.
 const NAME_SUFFIX_LEN: usize = 16;
 /// The maximum number of names listed in a refusal.
@@ -256,6 +258,9 @@ pub(crate) fn check_snapshot_bound(
             // Earlier rollbacks must not stop a recall or a failback, during which no user could delete a snapshot.
             let max = if state.hold(volume).is_some() { SYSTEM_SNAPSHOTS_MAX } else { SAFETY_SNAPSHOTS_MAX };
             let existing = Vec::from_iter(counted);
+            if existing.len() >= SAFETY_SNAPSHOTS_GRANTED && state.hold(volume).is_none() {
+                projects::check_old_data(state, projects::project_of_volume(state, volume))?;
+            }
             if existing.len() < max {
                 return Ok(());
             }

@@ -51,6 +51,11 @@ impl Need {
         total >= self.excess + self.useful
     }
 
+    /// Returns whether erasing all of these would free a useful amount, even if more is needed.
+    pub fn is_helped_by(self, histories: &[Gain], trash: &[Gain]) -> bool {
+        Need { excess: 0, ..self }.is_met_by(histories, trash)
+    }
+
     fn useful_histories(self, histories: &[Gain]) -> impl Iterator<Item = &Gain> {
         histories.iter().filter(move |gain| gain.history >= self.history_min)
     }

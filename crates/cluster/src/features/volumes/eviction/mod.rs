@@ -1,7 +1,8 @@
 //! Makes rewind histories and the trash give way on a full drive (`docs/decisions/0067-guests-come-first.md`).
 //!
 //! A session whose write finds a drive full keeps asking the leader whether to wait. The decisions are made in response
-//! to those requests. Without a waiting write, only history that is older than an hour goes, above `critical_percent`.
+//! to those requests. Without a waiting write, only two things go, above `critical_percent`: the trash of a project that
+//! keeps more than its quota, and history that is older than an hour.
 //!
 //! # Invariants
 //!
@@ -9,17 +10,20 @@
 //! - The health warning `TRASH_AT_RISK` has named a volume before it is erased.
 //! - Nothing is erased while balancing keeps moving replicas off the drive.
 //! - Nothing is erased for its space unless the candidates together free enough on the drive (`choice.rs`).
-//! - No volume goes while the drive has useful rewind history that can be dropped instead.
+//! - Projects that keep more than their quota give way first, and then the project of the write (`order.rs`).
+//! - No volume goes for a write while the projects in turn have useful rewind history that can be dropped instead.
 //! - One volume gives way at a time. The next step follows only if the write still waits after the drive has had time
 //!   to free the space.
 //! - Nothing is erased if the write also needs a drive on which nothing can be freed.
 
 mod choice;
+mod order;
 
 use crate::core::calls::ids::ProposalKey;
 use crate::features::projects;
 use crate::features::rewind::histories_on;
 use crate::features::volumes::eviction::choice::{Need, oldest_points};
+use crate::features::volumes::eviction::order::Turn;
 use crate::features::volumes::space::SpaceMeasurements;
 use crate::features::volumes::space::gain::Gain;
 use crate::features::volumes::trash::commands::evictable_trash;
@@ -117,11 +121,11 @@ impl Shortages {
     ) -> MetaResponse {
         let state = cx.state;
         let row = state.branches().get(&branch).filter(|row| row.epoch == epoch && row.guest().is_some());
-        let is_guest = row.is_some_and(|row| !belongs_to_job(cx, row.volume, drives));
-        if !is_guest {
+        let Some(writer) = row.map(|row| row.volume).filter(|volume| !belongs_to_job(cx, *volume, drives))
+        else {
             return MetaResponse::Refused(MetaRefusal::NoSpace);
-        }
-        let reliefs = drives.iter().map(|drive| self.relief(cx, spaces, *drive));
+        };
+        let reliefs = drives.iter().map(|drive| self.relief(cx, spaces, *drive, writer));
         match reliefs.min().unwrap_or(Relief::Impossible) {
             Relief::Impossible => return MetaResponse::Refused(MetaRefusal::NoSpace),
             Relief::Wait => return MetaResponse::Ok,
@@ -143,7 +147,13 @@ impl Shortages {
         MetaResponse::Ok
     }
 
-    fn relief(&mut self, cx: &mut Context, spaces: &mut SpaceMeasurements, drive: DriveId) -> Relief {
+    fn relief(
+        &mut self,
+        cx: &mut Context,
+        spaces: &mut SpaceMeasurements,
+        drive: DriveId,
+        writer: VolumeId,
+    ) -> Relief {
         let state = cx.state;
         let Some(row) = state.drives().get(&drive).filter(|_| !state.drive_down(drive)) else {
             return Relief::Impossible;
@@ -199,7 +209,7 @@ impl Shortages {
             spaces.forget_gains(drive);
             now
         });
-        let relief = self.choose_relief(cx, spaces, drive, &candidates, now.since(measured));
+        let relief = self.choose_relief(cx, spaces, drive, writer, &candidates, now.since(measured));
         let is_outdated = relief == Relief::Impossible && now.since(measured) >= REMEASURE_INTERVAL;
         let shortage = self.drives.get_mut(&drive).expect("inserted above");
         shortage.measured = (!is_outdated).then_some(measured);
@@ -212,6 +222,7 @@ impl Shortages {
         cx: &Context,
         spaces: &mut SpaceMeasurements,
         drive: DriveId,
+        writer: VolumeId,
         evictable: &BTreeSet<(LogIndex, VolumeId)>,
         measured_for: Span,
     ) -> Relief {
@@ -219,14 +230,25 @@ impl Shortages {
         let Some(mut need) = need_of(cx, drive, state.settings().full_percent) else {
             return Relief::Wait;
         };
-        let histories = spaces.gains(state, cx.core.now, drive, histories_on(state, drive).into_keys(), None);
-        let trash = trash_gains(cx, spaces, drive, evictable);
+        let mut histories =
+            spaces.gains(state, cx.core.now, drive, histories_on(state, drive).into_keys(), None);
+        let mut trash = trash_gains(cx, spaces, drive, evictable);
+        // Snapshots cannot give way, so a project with too many would otherwise grow at the cost of the others.
+        let project = projects::project_of_volume(state, writer);
+        if projects::check_old_data(state, project).is_err() {
+            for gains in [&mut histories, &mut trash] {
+                gains.retain(|gain| projects::project_of_volume(state, gain.volume) == project);
+            }
+        }
         // Small histories lose many minutes for little space, so they count only if nothing else suffices.
         if !need.is_met_by(&histories, &trash) && histories.iter().chain(&trash).all(|gain| gain.is_final) {
             need = need.with_small_histories();
         }
         let is_enough = need.is_met_by(&histories, &trash);
         let are_histories_final = histories.iter().all(|gain| gain.is_final);
+        let is_trash_final = trash.iter().all(|gain| gain.is_final);
+        let Turn { need, histories, trash } =
+            Turn { need, histories, trash }.of_first_projects(state, Some(writer));
 
         let shortage = &self.drives[&drive];
         let shortened = shortage.last_cut.map(|cut| cut.volume);
@@ -242,7 +264,7 @@ impl Shortages {
         }
         match need.next_trashed(&trash) {
             Some(volume) if is_enough => Relief::Evict(state.trash()[&volume].trashed_index, volume, drive),
-            _ if trash.iter().all(|gain| gain.is_final) => Relief::Impossible,
+            _ if is_trash_final => Relief::Impossible,
             _ => Relief::Wait,
         }
     }
@@ -278,6 +300,18 @@ impl Shortages {
         {
             return;
         }
+        let excessive = trash_gains(cx, spaces, drive, &excessive_trash(cx, drive));
+        if !excessive.iter().all(|gain| gain.is_final) {
+            return;
+        }
+        if need.is_helped_by(&[], &excessive)
+            && let Some(volume) = need.next_trashed(&excessive)
+        {
+            let trashed = state.trash()[&volume].trashed_index;
+            cx.core.propose_internal(ProposalKey::Evict, TrashEvict { volume, trashed, drive }.into());
+            self.rest_drives_of(cx, spaces, volume);
+            return;
+        }
         let spared_from_ms = cx.core.uptime_ms().saturating_sub(SPARED_MS);
         let mut old = histories_on(state, drive);
         old.retain(|_, oldest_ms| *oldest_ms < spared_from_ms);
@@ -285,15 +319,13 @@ impl Shortages {
         if !histories.iter().all(|gain| gain.is_final) {
             return;
         }
-        match need.next_history(&histories, None) {
-            Some(volume) if need.is_met_by(&histories, &[]) => {
+        let is_enough = need.is_met_by(&histories, &[]);
+        let turn = Turn { need, histories, trash: Vec::new() }.of_first_projects(state, None);
+        match turn.need.next_history(&turn.histories, None) {
+            Some(volume) if is_enough => {
                 let points = oldest_points(state, volume, 0, spared_from_ms);
                 propose_cut(cx, drive, points);
-                // The cut frees space on all drives of the volume.
-                for (other, _) in state.branches_of(volume).flat_map(|branch| state.drives_of(branch)) {
-                    spaces.forget_gains(other);
-                    self.resting.insert(other, now + REST_AFTER_CUT);
-                }
+                self.rest_drives_of(cx, spaces, volume);
             }
             _ => {
                 spaces.forget_gains(drive);
@@ -301,6 +333,29 @@ impl Shortages {
             }
         }
     }
+
+    /// Gives all drives of a volume time to free the space that it has given up.
+    fn rest_drives_of(&mut self, cx: &Context, spaces: &mut SpaceMeasurements, volume: VolumeId) {
+        let state = cx.state;
+        for (drive, _) in state.branches_of(volume).flat_map(|branch| state.drives_of(branch)) {
+            spaces.forget_gains(drive);
+            self.resting.insert(drive, cx.core.now + REST_AFTER_CUT);
+        }
+    }
+}
+
+/// Returns the evictable trash of the projects that keep more than their quota. It does not wait for a write, because a
+/// drive that stays full stops the restores and the rewind points of all projects.
+fn excessive_trash(cx: &Context, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId)> {
+    let state = cx.state;
+    let excessive = BTreeSet::from_iter(
+        projects::with_quota(state).filter(|name| projects::keeps_too_much(state, name, 0)),
+    );
+    let mut trash = evictable_trash(state, cx.core.stamp_ms(), drive);
+    trash.retain(|(_, volume)| {
+        projects::project_of_volume(state, *volume).is_some_and(|name| excessive.contains(name))
+    });
+    trash
 }
 
 fn propose_cut(cx: &mut Context, drive: DriveId, points: Vec<(BranchId, Generation)>) {

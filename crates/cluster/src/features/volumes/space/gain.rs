@@ -43,8 +43,11 @@ impl SpaceMeasurements {
                     | u128::from(spared_from_ms.is_some()),
             );
             if running < CONCURRENT_MAX && !self.all.contains_key(&request) {
-                let mut measurement =
-                    Measurement { only: Some(drive), ..Measurement::new(state, request, volume, now) };
+                let mut measurement = Measurement {
+                    only: Some(drive),
+                    has_client: false,
+                    ..Measurement::new(state, request, volume, now)
+                };
                 measurement.add_points(state, spared_from_ms);
                 self.all.insert(request, measurement);
                 running += 1;

@@ -15,7 +15,9 @@
 //! - A measurement finishes even if nodes do not respond.
 
 pub(super) mod gain;
+pub(super) mod surplus;
 
+use crate::features::projects::project_of_volume;
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::Branch;
@@ -53,8 +55,10 @@ pub(super) struct SpaceMeasurements {
 struct Measurement {
     request: RequestId,
     volume: VolumeId,
-    /// If set, only the replicas on this drive are counted, each also by view, and the views stay as they were at the start.
+    /// If set, only the replicas on this drive are counted, each also by view.
     only: Option<DriveId>,
+    /// If false, the leader measures for itself, and the views stay as they were at the start.
+    has_client: bool,
     /// A rewind point of the newest branch that is counted as a view, to learn how much the volume has grown since.
     baseline: Option<Generation>,
     /// When the client last polled.
@@ -137,6 +141,7 @@ impl Measurement {
             volume,
             polled_at,
             only: None,
+            has_client: true,
             baseline: None,
             result_delivered: false,
             begun: state.list_index(),
@@ -184,7 +189,7 @@ impl Measurement {
         if self.pending.is_empty() {
             self.chunk += self.len;
             self.len = 0;
-            if self.only.is_some() || self.matches_views(state) {
+            if !self.has_client || self.matches_views(state) {
                 self.start_batch(state, now);
             } else {
                 let restarts = self.restarts + 1;
@@ -279,7 +284,7 @@ fn representative(state: &MetaState, chunk: ChunkIndex, c: &Configuration) -> Op
     present.get(chunk.0 as usize % present.len().max(1)).map(|m| **m)
 }
 
-/// The maximum number of concurrent measurements. Further requests wait.
+/// The maximum number of concurrent measurements for clients in each project. Further requests wait.
 const CONCURRENT_MAX: usize = 8;
 /// The most measurements that start a batch in one step. The others stay due.
 const BATCHES_PER_STEP: usize = 8;
@@ -293,13 +298,18 @@ impl SpaceMeasurements {
     pub fn poll(&mut self, cx: &Context, volume: VolumeId, request: RequestId) -> v1::VolumeSpace {
         let state = cx.state;
         let all = &mut self.all;
-        if all.get(&request).is_none_or(|m| m.volume != volume || m.only.is_some()) {
+        if all.get(&request).is_none_or(|m| m.volume != volume || !m.has_client) {
+            let project = project_of_volume(state, volume);
+            let competes = |m: &Measurement| m.has_client && project_of_volume(state, m.volume) == project;
             // Evict a measurement whose result was delivered. If that response was lost, the volume is
             // measured again.
-            let over =
-                all.values().filter(|m| m.result_delivered).min_by_key(|m| m.polled_at).map(|m| m.request);
+            let over = all
+                .values()
+                .filter(|m| m.result_delivered && competes(m))
+                .min_by_key(|m| m.polled_at)
+                .map(|m| m.request);
             let requested =
-                |all: &BTreeMap<RequestId, Measurement>| all.values().filter(|m| m.only.is_none()).count();
+                |all: &BTreeMap<RequestId, Measurement>| all.values().filter(|m| competes(m)).count();
             if let (CONCURRENT_MAX.., Some(over)) = (requested(all), over) {
                 all.remove(&over);
             }
@@ -326,9 +336,10 @@ impl SpaceMeasurements {
         let state = cx.state;
         let now = cx.core.now;
         let live = |m: &Measurement| {
-            let exists = match m.only {
-                Some(_) => m.branches.iter().all(|usage| state.branches().contains_key(&usage.branch)),
-                None => state.volumes().contains_key(&m.volume),
+            let exists = if m.has_client {
+                state.volumes().contains_key(&m.volume)
+            } else {
+                m.branches.iter().all(|usage| state.branches().contains_key(&usage.branch))
             };
             exists && m.polled_at + IDLE_TIMEOUT > now
         };

@@ -2,12 +2,14 @@
 
 use crate::features::volumes;
 use crate::testing::fleet::{Fleet, Purpose, drive};
-use crate::testing::requests::delete_request;
+use crate::testing::requests::{delete_request, delete_snapshot_request, snapshot_request};
+use errors::ErrorCode;
 use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
 use proto::space::{MeasureRequest, MeasureResult, UsageTotals};
 use proto::{BranchId, NodeId, Span};
+use schema::rows::Owner;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -52,6 +54,18 @@ impl Site {
         });
         fleet.idle = volumes.iter().map(|(branch, _)| *branch).collect();
         Site { fleet, volumes, other: 0 }
+    }
+
+    /// Creates the projects `ci` and `prod` with quotas of two volumes, and the volume `writer` with this much data.
+    fn with_projects(writer: &str, bytes: u64) -> Site {
+        let mut fleet = Fleet::new(3);
+        fleet.set("auto_balance", "off");
+        for project in ["ci", "prod"] {
+            fleet.define(Owner::Project, project, "quota=32MiB").expect("the quota is valid");
+        }
+        let branch = fleet.ready(writer, 16);
+        fleet.guest(1, branch);
+        Site { fleet, volumes: vec![(branch, Shape { per_point: 0, new_data: bytes })], other: 0 }
     }
 
     fn add_trash(&mut self, name: &str, bytes: u64) {
@@ -116,7 +130,7 @@ impl Site {
         }
     }
 
-    /// Acts as the session of `v0`, and returns whether its write succeeds.
+    /// Acts as the session of the first volume, and returns whether its write succeeds.
     fn write(&mut self) -> bool {
         let branch = self.volumes[0].0;
         for _ in 0..100 {
@@ -204,4 +218,74 @@ fn a_critical_drive_drops_old_history_only_if_that_ends_the_condition() {
     site.run(400);
     assert_eq!(site.points(0), [3, 4]);
     assert_eq!(site.points(1), [1, 2, 3, 4]);
+}
+
+#[test]
+fn the_trash_of_the_writing_project_goes_before_older_trash_of_another() {
+    let mut site = Site::with_projects("ci/build", 0);
+    site.add_trash("prod/db", GIB);
+    site.add_trash("ci/old", GIB);
+    site.fill_to(FULL);
+    assert!(site.write());
+    assert_eq!(site.trash(), ["prod/db"]);
+    site.fill_to(FULL);
+    assert!(site.write(), "a guest within its quota still comes before any trash");
+    assert!(site.trash().is_empty());
+}
+
+#[test]
+fn trash_beyond_a_quota_goes_first_whoever_writes() {
+    let mut site = Site::with_projects("prod/web", 0);
+    for name in ["prod/db", "ci/a", "ci/b", "ci/c"] {
+        site.add_trash(name, GIB);
+    }
+    // The write arrives before the check of critical drives has acted.
+    site.other = FULL - site.used();
+    assert!(site.write());
+    assert_eq!(site.trash(), ["ci/c", "ci/b", "prod/db"]);
+}
+
+#[test]
+fn a_critical_drive_erases_only_the_trash_beyond_a_quota() {
+    let mut site = Site::with_projects("prod/web", 0);
+    for name in ["prod/db", "ci/a", "ci/b", "ci/c", "ci/d"] {
+        site.add_trash(name, GIB);
+    }
+    site.fill_to(CRITICAL - 20 * GIB);
+    site.run(30);
+    assert_eq!(site.trash().len(), 5);
+    site.fill_to(CRITICAL + 20 * GIB);
+    site.run(120);
+    assert_eq!(site.trash(), ["ci/d", "ci/c", "prod/db"]);
+}
+
+#[test]
+fn snapshots_beyond_a_quota_stop_their_project_and_cost_no_other_its_trash() {
+    let mut site = Site::with_projects("ci/build", 64 * MIB);
+    site.add_trash("prod/db", GIB);
+    let snapshot = site.fleet.begin(1 << 64, snapshot_request("ci/build", "a"));
+    site.fleet.response(snapshot, 10).unwrap();
+    site.run(10);
+    assert_eq!(site.fleet.code(snapshot_request("ci/build", "b")), Err(ErrorCode::PROJECT_QUOTA));
+    assert_eq!(site.fleet.create_with("ci/more", 1, ""), Err(ErrorCode::PROJECT_QUOTA));
+    site.fill_to(FULL);
+    assert!(!site.write());
+    assert_eq!(site.trash(), ["prod/db"]);
+
+    site.other = 0;
+    site.volumes[0].1.new_data = 16 * MIB;
+    site.fleet.code(delete_snapshot_request("ci/build", "a")).unwrap();
+    site.run(10);
+    site.fleet.create_with("ci/more", 1, "").unwrap();
+}
+
+#[test]
+fn trash_that_cannot_give_way_refuses_new_volumes_beyond_the_quota() {
+    let mut site = Site::with_projects("prod/web", 0);
+    site.fleet.set("trash_gives_way", "off");
+    for name in ["ci/a", "ci/b", "ci/c"] {
+        site.add_trash(name, MIB);
+    }
+    assert_eq!(site.fleet.create_with("ci/d", 1, ""), Err(ErrorCode::PROJECT_QUOTA));
+    site.fleet.create_with("prod/d", 1, "").unwrap();
 }

@@ -124,12 +124,16 @@ impl Apply for TrashEvict {
         if !evictable_trash(state, at, drive).contains(&(trashed, id)) {
             return false;
         }
+        let is_excessive = projects::project_of_volume(state, id)
+            .is_some_and(|project| projects::keeps_too_much(state, project, 0));
+        let cause = if is_excessive {
+            "its project kept more than its quota while space was short"
+        } else {
+            "a guest needed its space"
+        };
         let Volume { name, branch, .. } = state.remove_volume(id);
         erase_volume(state, at, id, branch, &name);
-        let reason = format!(
-            "it was in the trash, and a guest needed its space on drive {}",
-            state.whole_drive(drive)
-        );
+        let reason = format!("it was in the trash, and {cause} on drive {}", state.whole_drive(drive));
         state.log_event(at, EventKind::VolumeDeleted { name, forced: Some(reason) });
         true
     }
