@@ -14,12 +14,13 @@ use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
+use api::shares::Shares;
 use cluster::features::backups::affects_shared_schedules;
 use cluster::{
     AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service, ServiceEffect,
     ServiceEvent, Token,
 };
-use platform::clock::raw_monotonic;
+use platform::clock::{raw_monotonic, thread_time};
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
@@ -39,9 +40,18 @@ pub type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
 /// Work for the driver task, which executes it in the order of arrival.
 type Call = Box<dyn FnOnce(&mut Task) + Send>;
 
+/// Queues work. The task also applies the Raft log, so a project is charged for the time that its work takes.
 fn send(calls: &mpsc::UnboundedSender<Call>, call: impl FnOnce(&mut Task) + Send + 'static) {
+    let call: Call = match gate::share() {
+        None => Box::new(call),
+        Some(share) => Box::new(move |task: &mut Task| {
+            let before = thread_time();
+            call(task);
+            share.charge(thread_time().saturating_sub(before));
+        }),
+    };
     // If the task has ended, the caller notices through its closed response channel.
-    let _ = calls.send(Box::new(call));
+    let _ = calls.send(call);
 }
 
 fn concerns_backups(table: &str) -> bool {
@@ -65,6 +75,7 @@ pub struct Driver {
     backup_changes: watch::Receiver<()>,
     /// Takes the audit entries that belong to no command.
     pub recorder: Arc<Recorder>,
+    pub shares: Arc<Shares>,
 }
 
 /// A node's last two contacts with this leader. The opening of its current watch stream counts, and each heartbeat since.
@@ -108,7 +119,7 @@ impl Driver {
             watches: BTreeMap::new(),
         };
         tokio::spawn(task.run(machine, queue));
-        Driver { calls, roster, backup_changes, recorder: Arc::default() }
+        Driver { calls, roster, backup_changes, recorder: Arc::default(), shares: Arc::default() }
     }
 
     /// Returns who has access, according to the local state.

@@ -232,7 +232,7 @@ error_codes! {
     UNKNOWN_ROUTE = 2614, NOT_FOUND, "Unknown HTTP route"
 
     /// One metad serves at most 128 event streams, and each open dashboard uses one. Close some, or use another
-    /// metad.
+    /// metad. A project's members do not count, and can have 64 streams together.
     TOO_MANY_STREAMS = 2615, FULL, "Too many event streams"
 
     /// A standby metad has no copy of the tokens. Without a leader, it accepts only those that it has seen before.

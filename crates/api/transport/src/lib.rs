@@ -14,6 +14,7 @@ pub mod https;
 pub mod listener;
 pub mod loopback;
 pub mod pki;
+pub mod shares;
 pub mod tls;
 pub mod tokens;
 pub mod unary;

@@ -4,6 +4,7 @@
 //! tokens that were in recent use still work for [`OUTAGE_GRACE`], because monitoring matters most during an outage.
 
 use crate::pki::Fingerprint;
+use crate::shares::Shares;
 use crate::v1::{ApiToken, CheckApiTokenResponse};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
@@ -72,6 +73,8 @@ struct Known {
 /// Checks tokens, and remembers the valid ones.
 #[derive(Default)]
 pub struct Authenticator {
+    /// Paces the requests of projects, because this server asks the leader about each in its own name.
+    pub shares: Shares,
     known: Mutex<Known>,
     /// Held during the lookup of an unknown token.
     unknown: tokio::sync::Mutex<()>,
@@ -91,6 +94,10 @@ impl Authenticator {
         hash: Fingerprint,
         lookup: impl Future<Output = Option<CheckApiTokenResponse>>,
     ) -> Result<ApiToken, Rejection> {
+        let project = self.known().tokens.get(&hash.0).and_then(|entry| entry.token.rights()?.project);
+        if let Some(project) = project {
+            self.shares.of(&project).admit().await;
+        }
         let (remembered, has_just_failed) = {
             let mut known = self.known();
             known.tokens.retain(|_, entry| {
@@ -175,6 +182,17 @@ fn unexpired(token: ApiToken) -> Result<ApiToken, Rejection> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_project_beyond_its_share_causes_no_lookup() {
+        let hash = Fingerprint::of(b"a");
+        let server = Authenticator::default();
+        let token = Some(ApiToken { role: "viewer:lab".into(), ..ApiToken::default() });
+        let leader = || std::future::ready(Some(CheckApiTokenResponse { token: token.clone() }));
+        server.check(hash, leader()).await.unwrap();
+        server.shares.of("lab").charge(Duration::from_hours(1));
+        assert!(timeout(Duration::ZERO, server.check(hash, leader())).await.is_err());
+    }
 
     #[tokio::test]
     async fn constant_use_does_not_keep_a_token_valid_without_a_leader() {

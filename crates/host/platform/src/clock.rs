@@ -8,10 +8,20 @@ use std::time::Duration;
 /// by up to a twelfth with chrony's defaults.
 #[must_use]
 pub fn raw_monotonic() -> Duration {
+    read(libc::CLOCK_MONOTONIC_RAW)
+}
+
+/// Returns the CPU time that the calling thread has used.
+#[must_use]
+pub fn thread_time() -> Duration {
+    read(libc::CLOCK_THREAD_CPUTIME_ID)
+}
+
+fn read(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer refers to a local `timespec` that is valid for writes.
-    #[expect(unsafe_code, reason = "std lacks this clock, and rustix bypasses libc, where tests move it")]
-    let status = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_RAW, &raw mut time) };
-    assert_eq!(status, 0, "Linux has had this clock since 2.6.28");
+    #[expect(unsafe_code, reason = "std lacks these clocks, and rustix bypasses libc, where tests move it")]
+    let status = unsafe { libc::clock_gettime(clock, &raw mut time) };
+    assert_eq!(status, 0, "Linux has had these clocks since 2.6.28");
     Duration::from_secs(time.tv_sec.cast_unsigned()) + Duration::from_nanos(time.tv_nsec.cast_unsigned())
 }

@@ -67,7 +67,11 @@ async fn operate<T: Send + 'static, F: Future<Output = admin::Result<T>>>(
     limit: &'static Semaphore,
     operation: impl FnOnce(Control) -> F + Send + 'static,
 ) -> Result<T, Status> {
-    let permit = limit.acquire().await.map_err(internal)?;
+    // A project's calls may have to wait for its share, so it must not hold a permit that others need.
+    let permit: Box<dyn Send> = match gate::share() {
+        Some(share) => Box::new(share.operations.clone().acquire_owned().await.map_err(internal)?),
+        None => Box::new(limit.acquire().await.map_err(internal)?),
+    };
     metad.leadership.confirm().await?;
     let routes = routes::router(metad.clone());
     let routes = routes.layer(tower::util::MapResponseLayer::new(refuse_redirect));

@@ -4,6 +4,7 @@
 
 use super::dry_run::WithDryRuns;
 use super::execute::ClusterRpc;
+use crate::access::gate;
 use api::unary::{self, Limits, Raw, Served};
 use cluster::{Inputs, Request};
 use prost::Message;
@@ -18,6 +19,8 @@ use tonic::codegen::{BoxFuture, http};
 use tonic::{Response, Status};
 
 const LIMITS: Limits = (Some(api::MESSAGE_MAX), Some(api::MESSAGE_MAX));
+/// The time of a request is charged only afterwards, so a project may send little more than a configuration file.
+const PROJECT_LIMITS: Limits = (Some(2 * admin::apply::FILE_MAX), LIMITS.1);
 
 type EncodedStream = Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>;
 type Handler<T> = Box<dyn Fn(ClusterRpc, Bytes) -> BoxFuture<Response<T>, Status> + Send + Sync>;
@@ -97,18 +100,19 @@ pub fn router(metad: ClusterRpc) -> axum::Router {
 }
 
 fn serve(metad: ClusterRpc, call: &'static Call, request: http::Request<Body>) -> Served {
+    let limits = if gate::share().is_some() { PROJECT_LIMITS } else { LIMITS };
     let handler: unary::Handler = match ROUTES.0.get(call.method.name()) {
         Some(Route::Unary(handler)) => Box::new(move |request| handler(metad, request.into_inner())),
         Some(Route::Stream(handler)) => {
             let service = tower::service_fn(move |request: tonic::Request<Bytes>| {
                 handler(metad.clone(), request.into_inner())
             });
-            let mut grpc = tonic::server::Grpc::new(Raw).apply_max_message_size_config(LIMITS.0, LIMITS.1);
+            let mut grpc = tonic::server::Grpc::new(Raw).apply_max_message_size_config(limits.0, limits.1);
             return Box::pin(async move { Ok(grpc.server_streaming(service, request).await) });
         }
         None => Box::new(move |request| Box::pin(pass_to_leader(metad, call, request.into_inner()))),
     };
-    unary::serve_encoded(request, LIMITS, handler)
+    unary::serve_encoded(request, limits, handler)
 }
 
 async fn pass_to_leader(

@@ -1,11 +1,13 @@
 //! Turns a call that reads into a stream. Each message is a linearizable read with the caller's rights at that time.
 
-use crate::access::gate;
+use crate::access::{gate, refuse};
 use crate::features::health;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
+use api::shares::STREAMS_MAX;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1;
+use errors::ErrorCode;
 use schema::rpc;
 use std::ops::Range;
 use std::time::Duration;
@@ -86,6 +88,14 @@ async fn watch_job(metad: ClusterRpc, request: v1::ShowJobRequest) -> Result<Mes
     watch(metad, request, ON_CHANGE, read, until_end).await
 }
 
+fn too_many_streams() -> Status {
+    let cause = format!("its users and tokens have {STREAMS_MAX} streams open");
+    refuse(
+        ErrorCode::TOO_MANY_STREAMS,
+        ["the project cannot open another event stream", &cause, "close some of them"],
+    )
+}
+
 /// Streams the responses of `read`. `advance` derives each request from the previous exchange, or ends the stream.
 async fn watch<R, T, F>(
     metad: ClusterRpc,
@@ -99,11 +109,15 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Status>> + Send + 'static,
 {
+    let share = gate::share();
+    let permit = share.as_ref().map(|share| share.streams.clone().try_acquire_owned()).transpose();
+    let permit = permit.map_err(|_| too_many_streams())?;
     let mut applied = metad.leadership.applied();
     // A redirect or a refusal must be the call's own status, where a forwarding metad and the audit log see it.
     let mut result: Result<T, Status> = Ok(read(metad.clone(), request).await?);
     let (sender, messages) = mpsc::channel(1);
     gate::spawn(async move {
+        let _permit = permit;
         loop {
             let next = result.as_ref().ok().and_then(|response| advance(request, response));
             if sender.send(result).await.is_err() {
@@ -114,6 +128,9 @@ where
             tokio::time::sleep(pace.start).await;
             let _ =
                 tokio::time::timeout(pace.end - pace.start, metad.leadership.applied_after(applied)).await;
+            if let Some(share) = &share {
+                share.admit().await;
+            }
             applied = metad.leadership.applied();
             result = read(metad.clone(), request).await;
             // This follows the read, so that the caller sees nothing that has happened after its revocation.

@@ -18,7 +18,9 @@ use tokio::sync::{Mutex, Semaphore};
 
 /// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.
 const SHARED_FOR: Duration = Duration::from_millis(1500);
-/// The number of event streams that one metad serves.
+/// The charge for each volume in that list.
+const LISTING_COST: Duration = Duration::from_micros(10);
+/// The number of event streams that one metad serves to callers without a project. Each project has its own.
 pub const STREAMS_MAX: usize = 128;
 /// The number of logins in a row that one address may attempt, and the interval of further ones.
 const ATTEMPTS: u32 = 30;
@@ -115,18 +117,26 @@ impl App {
     }
 
     /// Discards the shared lists and the sample, after a request that may have changed the cluster.
-    pub async fn refresh(&self) {
+    pub async fn refresh(&self, project: Option<&str>) {
         *self.volumes.lock().await = None;
-        self.monitor.refresh();
+        // A sample is expensive for the leader, and a project's members do not see the overview that it feeds.
+        if project.is_none() {
+            self.monitor.refresh();
+        }
     }
 
     /// Returns all volumes, sorted by name. The list includes every change that was made through this server.
-    pub async fn volumes(&self) -> Result<Arc<[VolumeSummary]>> {
+    /// The caller's `project` is charged if the leader has to build the list.
+    pub async fn volumes(&self, project: Option<&str>) -> Result<Arc<[VolumeSummary]>> {
         let mut shared = self.volumes.lock().await;
         if let Some((_, volumes)) = shared.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Ok(volumes.clone());
         }
         let mut volumes = self.call(ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        if let Some(project) = project {
+            let count = u32::try_from(volumes.len()).unwrap_or(u32::MAX);
+            self.authenticator.shares.of(project).charge(LISTING_COST * count);
+        }
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(shared.insert((Instant::now(), volumes.into())).1.clone())
     }

@@ -84,6 +84,13 @@ pub struct Caller {
     pub client: api::https::Client,
 }
 
+impl Caller {
+    /// Returns the project to which the caller is confined.
+    pub fn project(&self) -> Option<String> {
+        self.token.rights()?.project
+    }
+}
+
 /// Returns the host and port that the client has addressed, over HTTP/2 or HTTP/1.1.
 fn authority(request: &Parts) -> Option<Authority> {
     let from_header = || request.headers.get(header::HOST)?.to_str().ok()?.parse().ok();

@@ -62,7 +62,11 @@ impl From<ControlError> for Error {
         match error {
             ControlError::Refused(detail) => {
                 let status = match u8::try_from(detail.exit_code).unwrap_or(exit::FAILURE) {
-                    _ if detail.error_code() == ErrorCode::TOO_MANY_LOGINS => StatusCode::TOO_MANY_REQUESTS,
+                    _ if [ErrorCode::TOO_MANY_LOGINS, ErrorCode::TOO_MANY_STREAMS]
+                        .contains(&detail.error_code()) =>
+                    {
+                        StatusCode::TOO_MANY_REQUESTS
+                    }
                     exit::USAGE => StatusCode::BAD_REQUEST,
                     exit::NOT_FOUND => StatusCode::NOT_FOUND,
                     exit::PERMISSION => StatusCode::FORBIDDEN,

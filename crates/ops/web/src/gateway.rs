@@ -45,9 +45,10 @@ pub async fn serve(
 ) -> Result<Response> {
     let dry_run = take_dry_run(call, &mut query)?;
     let request = assemble(call, route, path, query, parse_body(&headers, &body)?)?;
+    let project = caller.project();
     let response = respond(&app, caller, call, route, request, dry_run).await;
     if route.method != "GET" {
-        app.refresh().await;
+        app.refresh(project.as_deref()).await;
     }
     response
 }

@@ -29,7 +29,7 @@ pub async fn serve_local(
     origin.caller.principal = Principal::Root;
     let roster = running.map(|running| running.driver.roster()).unwrap_or_default();
     let admitted = origin.act_for(account, host, &roster).and_then(|()| origin.authorize());
-    origin.serve(admitted, running.map(|running| &*running.driver.recorder), routes, request).await
+    origin.serve(admitted, running.map(|running| &running.driver), routes, request).await
 }
 
 /// Returns the address of the client behind a request that has passed through a local socket.
@@ -55,8 +55,8 @@ impl Gate {
             let mut origin = Origin { peer, ..Origin::new(&request, address) };
             let admitted = self.authenticate(&request, &mut origin).and_then(|()| origin.authorize());
             let routes = routes.clone();
-            let recorder = self.driver.recorder.clone();
-            async move { origin.serve(admitted, Some(&recorder), &routes, request).await }
+            let driver = self.driver.clone();
+            async move { origin.serve(admitted, Some(&driver), &routes, request).await }
         })
     }
 

@@ -10,10 +10,10 @@ pub use account::Account;
 
 use super::refuse;
 use super::roster::{Roster, Standing};
-use crate::audit::recorder::Recorder;
 use crate::driver::Driver;
 use crate::rpc::convert::refused;
 use api::pki::{Certificate, Subject};
+use api::shares::Share;
 use api::tokens::STALE_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
@@ -58,6 +58,8 @@ struct Origin {
     token: Option<[u8; 32]>,
     /// The first objects that the handler has passed to the leader, for the record of a denial.
     object: Arc<OnceLock<String>>,
+    /// The share of the caller's project, if it is confined to one.
+    share: Option<Arc<Share>>,
 }
 
 tokio::task_local! {
@@ -76,6 +78,7 @@ impl Origin {
             peer: None,
             token: None,
             object: Arc::default(),
+            share: None,
         }
     }
 
@@ -133,12 +136,20 @@ impl Origin {
 
     /// Passes the request on to `routes` if it was `admitted`. Records a denial by the gate or by the handler.
     async fn serve(
-        self,
-        admitted: Result<(), Status>,
-        recorder: Option<&Recorder>,
+        mut self,
+        mut admitted: Result<(), Status>,
+        driver: Option<&Driver>,
         routes: &axum::Router,
         request: Request,
     ) -> Response {
+        if let Some((driver, project)) = driver.zip(self.caller.principal.project()) {
+            let share = driver.shares.of(project);
+            share.admit().await;
+            self.share = Some(share);
+            // A queue of requests must not outlast a revocation.
+            admitted =
+                admitted.and_then(|()| ORIGIN.sync_scope(self.clone(), || check_again(&driver.roster())));
+        }
         let Ok(response) = match admitted {
             Ok(()) => ORIGIN.scope(self.clone(), routes.clone().oneshot(request)).await,
             Err(status) => Ok(status.into_http()),
@@ -155,9 +166,9 @@ impl Origin {
             }
             _ => return response,
         };
-        if let Some(recorder) = recorder {
+        if let Some(driver) = driver {
             let object = self.object.get().cloned().unwrap_or_default();
-            recorder.record(schema::audit::Entry { object, detail, result, ..self.caller.entry });
+            driver.recorder.record(schema::audit::Entry { object, detail, result, ..self.caller.entry });
         }
         response
     }
@@ -186,6 +197,11 @@ pub fn note_object(object: String) {
 /// Returns the caller of the current request.
 pub fn caller() -> Option<Caller> {
     ORIGIN.try_with(|origin| origin.caller.clone()).ok()
+}
+
+/// Returns the share of the project to which the current request's caller is confined.
+pub fn share() -> Option<Arc<Share>> {
+    ORIGIN.try_with(|origin| origin.share.clone()).ok().flatten()
 }
 
 /// Returns the rights of the current request's caller.
@@ -220,7 +236,7 @@ pub fn for_current_caller(driver: Driver, routes: axum::Router) -> axum::Router 
         origin.caller.entry.action = calls::name(request.uri().path()).into();
         let is_current = ORIGIN.sync_scope(origin.clone(), || check_again(&driver.roster()));
         let admitted = is_current.and_then(|()| origin.authorize());
-        origin.serve(admitted, Some(&driver.recorder), &routes, request).await
+        origin.serve(admitted, Some(&driver), &routes, request).await
     })
 }
 

@@ -518,3 +518,25 @@ async fn a_stream_delivers_changes_until_its_caller_loses_access() {
     m1.stop().await;
     standby.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_project_uses_up_only_its_own_streams() {
+    let dir = tempfile::tempdir().unwrap();
+    let m1 = start_with_projects(dir.path(), "").await;
+    let ann = m1.channel(&create_user(&m1, "ann", "viewer:lab").await);
+    let colleague = m1.channel(&create_user(&m1, "bob", "operator:lab").await);
+    let stranger = m1.channel(&create_user(&m1, "eve", "viewer:lab2").await);
+    let watch = async |channel: &tonic::transport::Channel| {
+        ClusterServiceClient::new(channel.clone()).watch_jobs(v1::ListJobsRequest::default()).await
+    };
+    let mut streams = Vec::new();
+    for _ in 0..api::shares::STREAMS_MAX {
+        streams.push(watch(&ann).await.unwrap());
+    }
+    assert_eq!(code(watch(&colleague).await), 2615);
+    watch(&stranger).await.unwrap();
+    watch(&m1.socket()).await.unwrap();
+    drop(streams);
+    wait_until("a free stream", async || watch(&colleague).await.is_ok()).await;
+    m1.stop().await;
+}

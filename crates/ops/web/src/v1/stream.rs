@@ -39,12 +39,12 @@ pub async fn follow_cluster(
         number.ok_or_else(|| Error::malformed("Last-Event-ID is not the number of an event"))
     });
     let after = after.transpose()?;
-    open(&app.clone(), |sender| async move { feed(&app, &caller, after, &sender).await })
+    open(&app.clone(), &caller.clone(), |sender| async move { feed(&app, &caller, after, &sender).await })
 }
 
 /// Passes on the messages of a call. If the call fails, the last message is of the kind `error`.
 pub fn relay(app: Arc<App>, caller: Caller, mut messages: Streaming<DynamicMessage>) -> Result<Response> {
-    open(&app.clone(), |sender| async move {
+    open(&app.clone(), &caller.clone(), |sender| async move {
         loop {
             let message = match messages.message().await {
                 Ok(message) => message?,
@@ -67,17 +67,21 @@ async fn renew(app: &App, caller: &Caller) -> Option<()> {
 }
 
 /// Responds with the messages that `feed` sends. It is stopped when the client disconnects.
-fn open<F>(app: &App, feed: impl FnOnce(mpsc::Sender<Message>) -> F) -> Result<Response>
+fn open<F>(app: &App, caller: &Caller, feed: impl FnOnce(mpsc::Sender<Message>) -> F) -> Result<Response>
 where
     F: Future<Output = Option<()>> + Send + 'static,
 {
-    let permit = app.streams.clone().try_acquire_owned().map_err(|_| {
+    let (streams, limit) = match caller.project() {
+        Some(project) => (app.authenticator.shares.of(&project).streams.clone(), api::shares::STREAMS_MAX),
+        None => (app.streams.clone(), STREAMS_MAX),
+    };
+    let permit = streams.try_acquire_owned().map_err(|_| {
         Error::new(
             StatusCode::TOO_MANY_REQUESTS,
             ErrorCode::TOO_MANY_STREAMS,
             "this metad cannot serve another event stream",
         )
-        .cause(format!("{STREAMS_MAX} streams are open"))
+        .cause(format!("{limit} streams are open"))
         .remedy("close some of them, or use another metad")
     })?;
 

@@ -68,9 +68,9 @@ pub async fn search(
     caller: &Caller,
     query: v1::SearchVolumesRequest,
 ) -> Result<v1::VolumeMatches> {
-    let mut volumes = app.volumes().await?;
+    let project = caller.project();
+    let mut volumes = app.volumes(project.as_deref()).await?;
     let sample = app.sample().await?;
-    let project = caller.token.rights().and_then(|rights| rights.project);
     let selector = query.selector.as_deref().map(str::parse::<Selector>).transpose();
     let selector = selector.map_err(|error| Error::malformed(error.to_string()))?;
     if project.is_some() || selector.is_some() {
