@@ -4,6 +4,7 @@
 //! the start, and runs the `Metad` as soon as there is a credential.
 
 use crate::access::gate::{Account, METAD_PATH, admission};
+use crate::access::port;
 use crate::access::upstream::{Advertised, redirect_in};
 use crate::config::{Config, WEB_PORT};
 use crate::metrics;
@@ -134,12 +135,14 @@ impl Host {
     /// # Errors
     /// Fails if a gRPC server fails or Raft stops by itself, for example after a storage error.
     pub async fn serve(mut self, stop: impl Future<Output = ()> + Send + 'static) -> anyhow::Result<()> {
-        if let Some(listener) = self.metrics {
+        let _metrics = if let Some(listener) = self.metrics {
             let local = self.local.clone();
             let current =
                 move || local.running().map_or(Metrics::new_initial(0), |r| r.members.leadership.metrics());
-            tokio::spawn(metrics::serve(listener, current));
-        }
+            Some(port::serve_apart("metrics", listener, move |listener| metrics::serve(listener, current))?)
+        } else {
+            None
+        };
         let (close, closed) = oneshot::channel::<()>();
         let incoming = UnixListenerStream::new(self.socket).then(async |accepted| {
             if accepted.is_err() {

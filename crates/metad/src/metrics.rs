@@ -7,7 +7,7 @@ use platform::metrics::{CONTENT_TYPE, Page, Value};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// Serves both pages until the process exits. `source` returns the current metrics.
+/// Serves both pages. `source` returns the current metrics.
 pub async fn serve(listener: TcpListener, source: impl Fn() -> Metrics + Clone + Send + Sync + 'static) {
     let for_health = source.clone();
     let router = axum::Router::new()

@@ -39,13 +39,11 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tonic::service::Routes;
-use tonic::transport::Server;
 
 /// The file in the state directory that holds the Raft log and the state.
 pub const DATABASE_FILE: &str = "metad.redb";
 /// How long requests in flight may take to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-const KEEPALIVE: Duration = Duration::from_secs(5);
 /// The size limit of enrollment requests, which anyone can send.
 const ENROLLMENT_MESSAGE_MAX: usize = 16 << 10;
 
@@ -234,7 +232,7 @@ async fn serve_port(
     node: NodeRpc,
     peers: RaftRpc,
     stop: impl Future<Output = ()>,
-) -> Result<(), tonic::transport::Error> {
+) -> anyhow::Result<()> {
     let Running { driver, members, admin, .. } = running;
     let limit = api::MESSAGE_MAX;
     let enrollment =
@@ -248,22 +246,7 @@ async fn serve_port(
         )
         .add_service(WithDryRuns(enrollment));
     let gate = Gate { driver, leadership: members.leadership, upstream: members.upstream };
-    let (of_members, of_others) = port::accept(listener, members.transport.tls, gate.clone());
-    let routes = gate.guard(routes.into_axum_router());
-    let (stopping, stopped) = tokio::sync::oneshot::channel::<()>();
-    let others = Server::builder().max_concurrent_streams(4).add_routes(routes.clone().into());
-    // Clients on probation must not be able to delay the shutdown, so nothing waits for this server.
-    tokio::spawn(others.serve_with_incoming_shutdown(of_others, async { drop(stopped.await) }));
-    let stop = async {
-        stop.await;
-        drop(stopping);
-    };
-    Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
-        .add_routes(routes.into())
-        .serve_with_incoming_shutdown(of_members, stop)
-        .await
+    port::serve(listener, members.transport.tls, gate, routes.into_axum_router(), stop).await
 }
 
 /// Waits until Raft has stopped and returns the reason.

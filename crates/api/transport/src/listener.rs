@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
@@ -165,6 +166,16 @@ impl Connection {
     /// Lifts all limits, because the client is a member of the cluster.
     pub fn end_probation(&mut self) {
         self.probation = None;
+    }
+
+    /// Makes `runtime` wait for the socket, instead of the runtime that has accepted it.
+    ///
+    /// # Errors
+    /// Fails at the limit of open files.
+    pub fn move_to(&mut self, runtime: &tokio::runtime::Handle) -> io::Result<()> {
+        let _entered = runtime.enter();
+        self.tcp = TcpStream::from_std(self.tcp.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 
     /// Returns the socket, for its addresses and options.

@@ -73,6 +73,11 @@ impl Gate {
         }
     }
 
+    /// Returns whether the client is confined to a project.
+    pub fn is_confined(&self, peer: &Peer) -> bool {
+        principal_of(&peer.subject, &self.driver.roster()).is_some_and(|user| user.project().is_some())
+    }
+
     /// Replaces the anonymous caller in `origin` by the holder of the certificate, or by the account for which another
     /// metad has forwarded the request.
     fn authenticate(&self, request: &Request, origin: &mut Origin) -> Result<(), Status> {

@@ -35,6 +35,17 @@ impl Daemon {
         self.proc_file("stat").split(' ').skip(13).take(2).map(|field| field.parse::<u64>().unwrap()).sum()
     }
 
+    /// Returns how often the threads with this name have gone to sleep.
+    fn sleeps(&self, name: &str) -> u64 {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap();
+        let all =
+            threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
+        let count = |status: String| -> Option<u64> {
+            status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()
+        };
+        all.filter(|status| status.starts_with(&format!("Name:\t{name}\n"))).filter_map(count).sum()
+    }
+
     fn limit_files(&self, count: u64) {
         let limit = Rlimit { current: Some(count), maximum: getrlimit(Resource::Nofile).maximum };
         prlimit(Some(Pid::from_child(&self.child)), Resource::Nofile, limit).unwrap();
@@ -75,6 +86,7 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     status().await.unwrap();
     metad.limit_files(1024);
     let before = metad.peak_memory();
+    let sleeps = ["port", "metrics"].map(|name| (name, metad.sleeps(name)));
 
     // A TLS record that lacks its last byte, and an HTTP header without an end.
     let mut held = flood(&port, &[&[22, 3, 1, 0x40, 0][..], &[1; 0x3fff]].concat());
@@ -104,6 +116,9 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     // The deadline ends even a connection that nothing evicts.
     idle.set_read_timeout(Some(3 * api::listener::DEADLINE)).unwrap();
     assert_eq!(idle.read(&mut [0]).unwrap(), 0);
+    for (name, before) in sleeps {
+        assert!(metad.sleeps(name) > before, "the floods did not reach the thread {name}");
+    }
     assert!(metad.cpu_ticks() - ticks < 150, "{} ticks", metad.cpu_ticks() - ticks);
     metad.limit_files(1024);
     status().await.unwrap();
