@@ -87,8 +87,9 @@ fn define(
     {
         call.require(SET_LIMITS)?;
     }
-    // Without encryption, whoever has a drive can read the future volumes.
-    if mode == WriteMode::Update && edits.contains_key(&Property::Encryption) {
+    // Without encryption, whoever has a drive can read the future volumes. A lower quota can erase the trash.
+    let is_sensitive = edits.contains_key(&Property::Encryption) || edits.contains_key(&Property::Quota);
+    if mode == WriteMode::Update && is_sensitive {
         call.require_fresh_login()?;
     }
     if mode == WriteMode::Replace || (mode == WriteMode::Update && sets_window(&edits)) {

@@ -81,6 +81,7 @@ fn a_change_that_can_shorten_a_rewind_history_needs_a_fresh_login() {
         configure_request("lab/v", "class=standard"),
         rename_request("lab/v", "v"),
         update_project("rewind=5m"),
+        update_project("quota=1MiB"),
     ];
     assert_refused(admin_with_old_login(), &requests, ErrorCode::FRESH_LOGIN_REQUIRED);
 }
