@@ -20,7 +20,8 @@ pub fn block_on<T>(handler: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 fn block_on_erased<T>(handler: Pin<&mut dyn Future<Output = Result<T>>>) -> Result<T> {
-    runtime()?.block_on(async {
+    let runtime = runtime()?;
+    let result = runtime.block_on(async {
         // Both signals must be caught before the handler first runs, because it may create files before it yields.
         let listen = |kind| signal(kind).map_err(|error| Failure::io("signal handling", &error));
         let mut terminate = listen(SignalKind::terminate())?;
@@ -33,7 +34,10 @@ fn block_on_erased<T>(handler: Pin<&mut dyn Future<Output = Result<T>>>) -> Resu
         Err(Failure::interrupted()
             .cause("if the command had already requested a change, that change may still take effect")
             .fix("before repeating a command that changes something, check whether it took effect"))
-    })
+    });
+    // Dropping the runtime would wait for ever for a thread on a hung mount, and signals no longer end the process.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(30));
+    result
 }
 
 /// Starts the thread that passes SIGINT, SIGTERM and SIGHUP on to a synchronous command. See [`transfer::interrupt`].

@@ -77,13 +77,29 @@ enum Reply {
     Map(Vec<Run>),
 }
 
+/// Repeats a request while the repository's file system hangs. A guest that runs from a backup survives a wait, but may
+/// not survive an I/O error.
+async fn outlast_hang<T, F: Future<Output = repository::Result<T>>>(
+    request: impl Fn() -> F,
+) -> repository::Result<T> {
+    loop {
+        match request().await {
+            Err(repository::Error::Unresponsive { .. }) => {}
+            result => return result,
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
 async fn execute(reader: &CachedReader, op: Op) -> repository::Result<Reply> {
     Ok(match op {
         Op::Read { offset, len } => {
-            let payload = Payload::copy_of(&reader.read_at(offset, len as usize).await?);
+            let payload = Payload::copy_of(&outlast_hang(|| reader.read_at(offset, len as usize)).await?);
             Reply::Read(ReadPiece::Data { payload, skip: 0, len })
         }
-        Op::Map { offset, len } => Reply::Map(runs(offset, &reader.inner().block_status(offset, len).await?)),
+        Op::Map { offset, len } => {
+            Reply::Map(runs(offset, &outlast_hang(|| reader.inner().block_status(offset, len)).await?))
+        }
         Op::Flush => Reply::Done,
         _ => return Err(repository::Error::Invalid("a backup is read-only".into())),
     })

@@ -15,7 +15,7 @@ use schema::rows::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 /// The most backups in one catalog row, which keeps it below metad's limit.
 const CATALOG_MAX: usize = 400;
@@ -23,8 +23,6 @@ const CATALOG_MAX: usize = 400;
 const CATALOG_BYTES_MAX: usize = 250 << 10;
 /// A repository that cannot be opened within this time counts as unreachable.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(45);
-/// The most attempts to open one URL that run at the same time.
-const OPENINGS_MAX: usize = 16;
 
 /// An open repository. It dereferences to the [`Repository`].
 #[derive(Clone)]
@@ -62,26 +60,9 @@ pub(crate) async fn access(daemon: &Daemon, name: &str) -> Result<(RepositoryCon
 }
 
 /// Opens whichever repository is at `location`. It returns even if the file system hangs.
-pub(crate) async fn reach(daemon: &Daemon, location: Location, key: Key) -> Result<Repository> {
-    let message = format!("the backup repository at {} does not respond", location.url);
-    let permits = platform::locked(&daemon.openings)
-        .entry(location.url.clone())
-        .or_insert_with(|| Arc::new(Semaphore::new(OPENINGS_MAX)))
-        .clone();
-    let opening = async move {
-        let permit = permits.acquire_owned().await;
-        let task = tokio::spawn(async move {
-            let _permit = permit;
-            Repository::open(&location, &key).await
-        });
-        task.await
-    };
-    match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
-        Ok(Ok(opened)) => Ok(opened?),
-        _ => Err(Error::new(ErrorCode::REPOSITORY_UNAVAILABLE, message)
-            .fix("check that the storage is running and reachable")
-            .outage()),
-    }
+pub(crate) async fn reach(location: Location, key: Key) -> Result<Repository> {
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, Box::pin(Repository::open(&location, &key))).await;
+    Ok(opened.unwrap_or(Err(repository::Error::Unresponsive { location: location.url }))?)
 }
 
 /// Opens the repository `name`.
@@ -92,7 +73,7 @@ pub(crate) async fn reach(daemon: &Daemon, location: Location, key: Key) -> Resu
 pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
     let (config, location, key) = access(daemon, name).await?;
     let tables = platform::locked(&daemon.tables).entry(name.into()).or_default().clone();
-    let repository = reach(daemon, location, key).await?.with_time(daemon.now_ms()).with_tables(tables);
+    let repository = reach(location, key).await?.with_time(daemon.now_ms()).with_tables(tables);
     check_identity(name, &config, &repository)?;
     let (cluster, cluster_name) = identify_cluster(daemon).await?;
     Ok(Repo { name: name.into(), config, cluster, cluster_name, repository, state: daemon.state.subscribe() })

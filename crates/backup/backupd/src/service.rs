@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,8 +49,6 @@ pub struct Daemon {
     /// The NBD socket of this node's blockd.
     pub nbd_socket: PathBuf,
     pub(crate) cache: Arc<cache::Cache>,
-    /// Bounds the unanswered attempts to open each URL. On a hung mount, each of them occupies a thread.
-    pub(crate) openings: Mutex<BTreeMap<String, Arc<Semaphore>>>,
     /// The tables of the packs of each repository, by its name.
     pub(crate) tables: Mutex<BTreeMap<String, repository::TableCache>>,
     pub(crate) state: watch::Sender<Arc<BackupState>>,

@@ -97,7 +97,6 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         nbd_socket: options.blockd_socket.with_file_name("").join(blockd.nbd_socket),
         options,
         cache: Arc::default(),
-        openings: Default::default(),
         tables: Default::default(),
         clock: watch::Sender::default(),
         state: watch::Sender::default(),

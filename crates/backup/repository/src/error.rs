@@ -27,6 +27,8 @@ pub enum Error {
     UnsupportedFormat { location: String, format: u64 },
     #[error("cannot {action} {object} in {location}: {reason}. {}", Obstacle::of(.reason).advice())]
     Storage { location: String, action: &'static str, object: String, reason: String },
+    #[error("the backup repository at {location} does not respond. {}", Obstacle::Outage.advice())]
+    Unresponsive { location: String },
     #[error(
         "access to {object} in {location} was denied: {reason}. Check the credentials, their permissions and \
          the region"
@@ -77,7 +79,7 @@ impl Error {
     /// Whether the same operation may succeed later without any change by the operator.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Storage { .. } => self.is_outage(),
+            Self::Storage { .. } | Self::Unresponsive { .. } => self.is_outage(),
             _ => matches!(self, Self::Fenced { .. } | Self::Source { .. } | Self::Sink { .. }),
         }
     }
@@ -88,7 +90,7 @@ impl Error {
             Self::Storage { reason, .. } => {
                 matches!(Obstacle::of(reason), Obstacle::Outage | Obstacle::Clock)
             }
-            _ => matches!(self, Self::NoRepository { .. }),
+            _ => matches!(self, Self::NoRepository { .. } | Self::Unresponsive { .. }),
         }
     }
 

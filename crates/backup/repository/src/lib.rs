@@ -21,6 +21,7 @@ mod catalog;
 pub mod cluster;
 mod compare;
 mod control;
+mod directory;
 mod error;
 mod format;
 mod loophole;
@@ -42,6 +43,7 @@ mod threads;
 mod tls;
 mod verify;
 mod witness;
+mod workers;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -1,11 +1,9 @@
 //! Named objects on S3 or in a directory. This module knows nothing of their contents.
 //!
-//! A write or a deletion is durable when it returns. In a directory, every result that says "absent" is confirmed
-//! by checking that the repository is still there, so that an unmounted file system does not look empty.
+//! A write or a deletion is durable when it returns.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +13,17 @@ use futures_util::{StreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
 use object_store::client::{HttpConnector, ReqwestConnector};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};
+use crate::directory::Directory;
 use crate::error::Obstacle;
 use crate::loophole::{CONSENT, Loophole, refusal};
 use crate::threads::blocking;
-use crate::{Error, Result, mount};
+use crate::{Error, Result};
 
 /// Long enough for the packs in flight to share an uplink of 1 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -152,12 +150,6 @@ impl std::fmt::Debug for Location {
     }
 }
 
-/// Whether a directory still holds the repository whose ID is the name of `copy`. Any other has a `config` too.
-fn is_present(config: &std::path::Path, copy: &std::path::Path) -> bool {
-    let id = copy.file_name().unwrap_or_default().to_string_lossy();
-    copy.exists() || std::fs::read_to_string(config).is_ok_and(|json| json.contains(&*id))
-}
-
 /// Whether a version of an object belongs to the repository as of `time_ms`.
 fn is_shown(name: &str, modified_ms: i64, time_ms: u64) -> bool {
     match name.split('/').next() {
@@ -193,39 +185,17 @@ impl From<ObjectMeta> for Entry {
     }
 }
 
-/// The files in `folder` whose names start with `prefix`. The others are not examined, which would take a request
-/// each on NFS.
-fn files_starting_with(folder: &std::path::Path, prefix: &str) -> std::io::Result<Vec<Entry>> {
-    let files = match std::fs::read_dir(folder) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        result => result?,
-    };
-    let mut entries = Vec::new();
-    for file in files {
-        let name = file?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with(prefix) {
-            continue;
-        }
-        let metadata = match folder.join(&name).metadata() {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            result => result?,
-        };
-        let modified_ms =
-            metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
-        entries.push(Entry { name, size: metadata.len(), modified_ms });
-    }
-    Ok(entries)
+enum Backend {
+    Objects(Arc<dyn ObjectStore>),
+    Directory(Box<Directory>),
 }
 
 /// The objects of one repository.
 pub(crate) struct Storage {
-    store: Arc<dyn ObjectStore>,
+    backend: Backend,
     url: String,
-    directory: Option<PathBuf>,
-    /// The bucket behind `store`, and the repository's prefix in it. `store` can list only whole folders.
+    /// The bucket behind `backend`, and the repository's prefix in it. `backend` can list only whole folders.
     s3: Option<(AmazonS3, Path)>,
-    /// Files of which at least one exists while the directory is mounted.
-    sentinels: Vec<PathBuf>,
     /// Present if the location asks for a lock or for an earlier time.
     bucket: Option<Bucket>,
     lock_ms: Option<u64>,
@@ -235,16 +205,11 @@ pub(crate) struct Storage {
 
 impl Storage {
     pub fn new(store: Arc<dyn ObjectStore>, url: &str) -> Self {
-        Self {
-            store,
-            url: url.to_owned(),
-            directory: None,
-            s3: None,
-            sentinels: Vec::new(),
-            bucket: None,
-            lock_ms: None,
-            past: None,
-        }
+        Self::on(Backend::Objects(store), url)
+    }
+
+    fn on(backend: Backend, url: &str) -> Self {
+        Self { backend, url: url.to_owned(), s3: None, bucket: None, lock_ms: None, past: None }
     }
 
     /// With `create`, a missing directory is created. Its parents are not, because they may be a missing mount.
@@ -263,38 +228,15 @@ impl Storage {
     }
 
     async fn connect_current(location: Location, create: bool) -> Result<Self> {
-        blocking(move || {
-            if let Some(rest) = location.url.strip_prefix("s3://") {
-                return location.s3(rest);
-            }
-            if location.needs_versions() {
-                return Err(location.invalid("a directory has neither locks nor versions. Use an S3 bucket"));
-            }
-            let directory = location.directory()?;
-            if create && !directory.exists() {
-                std::fs::create_dir(&directory)
-                    .and_then(|()| std::fs::File::open(directory.join(".."))?.sync_all())
-                    .map_err(|error| {
-                        location.invalid(format!("{error}. Check that its parent is mounted and writable"))
-                    })?;
-            }
-            let failed = |reason: String| Error::Storage {
-                location: location.url.clone(),
-                action: "open",
-                object: "the top level".into(),
-                reason,
-            };
-            if !directory.try_exists().map_err(|error| failed(error.to_string()))? {
-                return Err(Error::NoRepository { location: location.url.clone() });
-            }
-            let store =
-                LocalFileSystem::new_with_prefix(&directory).map_err(|error| failed(error.to_string()))?;
-            Ok(Self {
-                directory: Some(directory),
-                ..Self::new(Arc::new(store.with_fsync(true)), &location.url)
-            })
-        })
-        .await
+        if let Some(rest) = location.url.strip_prefix("s3://").map(String::from) {
+            return blocking(move || location.s3(&rest)).await;
+        }
+        if location.needs_versions() {
+            return Err(location.invalid("a directory has neither locks nor versions. Use an S3 bucket"));
+        }
+        let directory = Directory::new(&location.url, location.directory()?);
+        let directory = directory.open(create).await?;
+        Ok(Self::on(Backend::Directory(Box::new(directory)), &location.url))
     }
 
     pub fn url(&self) -> &str {
@@ -303,18 +245,9 @@ impl Storage {
 
     /// From now on, the repository counts as unmounted unless its configuration or the copy, named in this order, exists.
     pub fn require_one_of(&mut self, names: [String; 2]) {
-        if let Some(directory) = &self.directory {
-            self.sentinels = names.iter().map(|name| directory.join(name)).collect();
+        if let Backend::Directory(directory) = &mut self.backend {
+            directory.require_one_of(names);
         }
-    }
-
-    async fn check_mounted(&self) -> Result<()> {
-        if self.sentinels.is_empty() {
-            return Ok(());
-        }
-        let sentinels = self.sentinels.clone();
-        let mounted = blocking(move || Ok(is_present(&sentinels[0], &sentinels[1]))).await?;
-        if mounted { Ok(()) } else { Err(Error::NoRepository { location: self.url.clone() }) }
     }
 
     fn error(&self, action: &'static str, object: &str, error: &object_store::Error) -> Error {
@@ -337,10 +270,10 @@ impl Storage {
         }
     }
 
-    async fn optional<T>(&self, name: &str, result: object_store::Result<T>) -> Result<Option<T>> {
+    fn optional<T>(&self, name: &str, result: object_store::Result<T>) -> Result<Option<T>> {
         match result {
             Ok(value) => Ok(Some(value)),
-            Err(object_store::Error::NotFound { .. }) => self.check_mounted().await.map(|()| None),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.error("read", name, &error)),
         }
     }
@@ -365,7 +298,7 @@ impl Storage {
     }
 
     pub async fn get_version(&self, name: &str, version: usize) -> Result<Option<Bytes>> {
-        self.read(name, version, GetOptions::default()).await
+        self.read(name, version, None).await
     }
 
     /// The result is shorter than `range` if the object ends earlier.
@@ -374,8 +307,7 @@ impl Storage {
         {
             return Ok(Some(Bytes::new()));
         }
-        let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
-        let result = self.read(name, version, options).await;
+        let result = self.read(name, version, Some(range.clone())).await;
         // A range beyond the end is refused like any other request, but means damage and not an outage.
         if result.is_err()
             && !self.is_past()
@@ -386,33 +318,22 @@ impl Storage {
         result
     }
 
-    async fn read(&self, name: &str, version: usize, mut options: GetOptions) -> Result<Option<Bytes>> {
+    async fn read(&self, name: &str, version: usize, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
+        let store = match &self.backend {
+            Backend::Objects(store) => store,
+            Backend::Directory(directory) => return directory.read(name, range.unwrap_or(0..u64::MAX)).await,
+        };
+        let mut options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
         if self.is_past() {
             let Some(version) = self.past_version(name, version) else { return Ok(None) };
             options.version = Some(version.version_id.clone());
         }
-        let result = async { self.store.get_opts(&Path::from(name), options).await?.bytes().await }.await;
+        let result = async { store.get_opts(&Path::from(name), options).await?.bytes().await }.await;
         // blockd never has the server encrypt with a client's key (SSE-C), so such a version is an attacker's.
         if self.is_past() && result.as_ref().is_err_and(|error| error.to_string().contains(FOREIGN_KEY)) {
             return Ok(None);
         }
-        self.optional(name, result).await
-    }
-
-    /// Refuses a directory on a caching mount. Each change asks again, because a handle can outlive a mount.
-    async fn check_uncached(&self) -> Result<()> {
-        let Some(directory) = self.directory.clone() else { return Ok(()) };
-        let location = self.url.clone();
-        blocking(move || {
-            let reason = match mount::objection(&directory) {
-                Ok(None) => return Ok(()),
-                Ok(Some(reason)) => reason,
-                Err(_) if !directory.exists() => return Err(Error::NoRepository { location }),
-                Err(error) => format!("its mount cannot be examined: {error}"),
-            };
-            Err(Error::Storage { location, action: "change", object: "the files".into(), reason })
-        })
-        .await
+        self.optional(name, result)
     }
 
     fn check_writable(&self, name: &str) -> Result<()> {
@@ -444,6 +365,7 @@ impl Storage {
     }
 
     async fn open_loopholes(&self, bucket: &Bucket, unique: &str) -> Result<Vec<Loophole>> {
+        let Backend::Objects(store) = &self.backend else { unreachable!("a directory has no bucket") };
         // A refused probe proves nothing unless the server accepts an ordinary upload.
         let ordinary = format!("{PROBE_PREFIX}{unique}");
         self.put(&ordinary, Bytes::new()).await?;
@@ -452,9 +374,9 @@ impl Storage {
         for loophole in Loophole::ALL {
             let name = format!("{ordinary}-{}", loophole.header().0);
             if bucket.probe(&name, loophole).await? {
-                let result = self.store.head(&Path::from(name.as_str())).await;
+                let result = store.head(&Path::from(name.as_str())).await;
                 self.delete(&name).await?;
-                if loophole.is_open(self.optional(&name, result).await?.as_ref()) {
+                if loophole.is_open(self.optional(&name, result)?.as_ref()) {
                     open.push(loophole);
                 }
             }
@@ -471,8 +393,12 @@ impl Storage {
         if let Some(past) = &self.past {
             return Ok(past.get(name).map(|versions| Entry::of_version(name, &versions[0])));
         }
-        let result = self.store.head(&Path::from(name)).await;
-        Ok(self.optional(name, result).await?.map(Entry::from))
+        let store = match &self.backend {
+            Backend::Objects(store) => store,
+            Backend::Directory(directory) => return directory.head(name).await,
+        };
+        let result = store.head(&Path::from(name)).await;
+        Ok(self.optional(name, result)?.map(Entry::from))
     }
 
     pub async fn exists(&self, name: &str) -> Result<bool> {
@@ -481,11 +407,12 @@ impl Storage {
 
     pub async fn put(&self, name: &str, content: Bytes) -> Result<()> {
         self.check_writable(name)?;
-        self.check_mounted().await?;
-        self.check_uncached().await?;
-        let result = self.store.put(&Path::from(name), content.into()).await;
-        result.map_err(|error| self.error("write", name, &error))?;
-        self.check_mounted().await
+        let store = match &self.backend {
+            Backend::Objects(store) => store,
+            Backend::Directory(directory) => return directory.put(name, content).await,
+        };
+        let result = store.put(&Path::from(name), content.into()).await;
+        result.map(drop).map_err(|error| self.error("write", name, &error))
     }
 
     /// Deletes an object if it exists.
@@ -498,9 +425,12 @@ impl Storage {
     pub async fn delete_all(&self, names: Vec<String>) -> Result<()> {
         let Some(first) = names.first().cloned() else { return Ok(()) };
         self.check_writable(&first)?;
-        self.check_uncached().await?;
+        let store = match &self.backend {
+            Backend::Objects(store) => store,
+            Backend::Directory(directory) => return directory.delete_all(names).await,
+        };
         let paths: Vec<_> = names.into_iter().map(|name| Ok(Path::from(name))).collect();
-        let mut results = self.store.delete_stream(stream::iter(paths).boxed());
+        let mut results = store.delete_stream(stream::iter(paths).boxed());
         while let Some(result) = results.next().await {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
@@ -509,22 +439,13 @@ impl Storage {
                 Err(error) => return Err(self.error("delete", &first, &error)),
             }
         }
-        self.check_mounted().await
+        Ok(())
     }
 
     /// Makes the entries of a folder durable, including those that another process created.
     pub async fn sync_folder(&self, folder: &str) -> Result<()> {
-        let Some(directory) = &self.directory else { return Ok(()) };
-        let path = directory.join(folder);
-        let location = self.url.clone();
-        let object = folder.to_owned();
-        blocking(move || match std::fs::File::open(path).and_then(|folder| folder.sync_all()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(Error::Storage { location, action: "sync", object, reason: error.to_string() })
-            }
-            _ => Ok(()),
-        })
-        .await
+        let Backend::Directory(directory) = &self.backend else { return Ok(()) };
+        directory.sync_folder(folder).await
     }
 
     /// Visits each object below a folder, in no particular order.
@@ -536,12 +457,15 @@ impl Storage {
             }
             return Ok(());
         }
-        self.check_mounted().await?;
-        let mut objects = self.store.list(Some(&Path::from(folder)));
+        let store = match &self.backend {
+            Backend::Objects(store) => store,
+            Backend::Directory(directory) => return directory.scan(folder, visit).await,
+        };
+        let mut objects = store.list(Some(&Path::from(folder)));
         while let Some(object) = objects.next().await {
             visit(object.map_err(|error| self.error("list", folder, &error))?.into());
         }
-        self.check_mounted().await
+        Ok(())
     }
 
     /// The objects below a folder, sorted by name.
@@ -553,7 +477,6 @@ impl Storage {
     }
 
     /// The objects in a folder whose names start with `prefix`, sorted by name. The storage skips the other objects.
-    /// In a directory, the result includes temporary files.
     pub async fn list_starting_with(&self, folder: &str, prefix: &str) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         if let Some((s3, root)) = self.s3.as_ref().filter(|_| !self.is_past()) {
@@ -568,18 +491,8 @@ impl Storage {
                     break;
                 }
             }
-        } else if let Some(directory) = &self.directory {
-            let path = directory.join(folder);
-            let prefix = prefix.to_owned();
-            self.check_mounted().await?;
-            let files = blocking(move || Ok(files_starting_with(&path, &prefix))).await?;
-            self.check_mounted().await?;
-            entries = files.map_err(|error| Error::Storage {
-                location: self.url.clone(),
-                action: "list",
-                object: folder.into(),
-                reason: error.to_string(),
-            })?;
+        } else if let Backend::Directory(directory) = &self.backend {
+            entries = directory.list(folder, prefix).await?.files;
         } else {
             entries = self.list(folder).await?;
             entries.retain(|entry| entry.name.starts_with(prefix));
@@ -596,7 +509,14 @@ impl Storage {
 
     /// The names of the objects and folders at the top level, without the probes that a crash has left.
     pub async fn top_level(&self) -> Result<Vec<String>> {
-        let result = self.store.list_with_delimiter(None).await;
+        let store = match &self.backend {
+            Backend::Objects(store) => store,
+            Backend::Directory(directory) => {
+                let top = directory.list("", "").await?;
+                return Ok(top.files.into_iter().map(|file| file.name).chain(top.folders).collect());
+            }
+        };
+        let result = store.list_with_delimiter(None).await;
         let result = result.map_err(|error| self.error("list", "the top level", &error))?;
         let objects = result.objects.into_iter().map(|object| object.location);
         Ok(objects

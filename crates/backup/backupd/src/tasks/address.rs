@@ -45,7 +45,7 @@ pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outc
     let ProposedAccess { mut config, force, access_key_id, secret_access_key } = proposed;
     let secret = RepositorySecret { key, access_key_id, secret_access_key, proposed: None };
     let (location, key) = repository::cluster::access(&config, &secret)?;
-    let found = repositories::reach(daemon, location, key).await.map_err(|error| {
+    let found = repositories::reach(location, key).await.map_err(|error| {
         error.cause(format!("node {} has tried the new settings, and the old ones remain", daemon.node))
     })?;
     repositories::check_identity(name, &config, &found)?;
