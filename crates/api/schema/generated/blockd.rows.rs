@@ -319,7 +319,7 @@ impl Fill {
 /// The location of a repository. The row's name is the cluster's name for the repository.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct RepositoryConfig {
-    /// `s3://BUCKET/PREFIX` or `file:///PATH`.
+    /// Its address, as in `RepositoryAccess`.
     #[prost(string, required, tag = "1")]
     pub url: ::prost::alloc::string::String,
     /// The URL of the S3 server, unless it is Amazon's.
@@ -370,10 +370,10 @@ pub struct RepositorySecret {
     /// The key that encrypts the repository, as it is written in a key file.
     #[prost(string, required, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// The ID of the S3 access key. Empty for a directory.
+    /// The ID of the S3 access key, or the user of an SMB share. Otherwise empty.
     #[prost(string, required, tag = "2")]
     pub access_key_id: ::prost::alloc::string::String,
-    /// The secret of the S3 access key.
+    /// The secret of the S3 access key, or that user's password.
     #[prost(string, required, tag = "3")]
     pub secret_access_key: ::prost::alloc::string::String,
     /// The change that a `ConnectWork` is checking.
@@ -898,6 +898,9 @@ pub struct DaemonStatus {
     /// The latest check of everything that its node needs.
     #[prost(message, repeated, tag = "6")]
     pub checks: ::prost::alloc::vec::Vec<HostCheck>,
+    /// The names of the NFS and SMB storages of Proxmox VE on its host.
+    #[prost(string, repeated, tag = "650")]
+    pub proxmox_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for DaemonStatus {
     const NAME: &'static str = "DaemonStatus";

@@ -10836,7 +10836,7 @@ pub struct Repository {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// `s3://BUCKET/PREFIX` or a directory.
+    /// `nfs://SERVER/EXPORT`, `smb://SERVER/SHARE`, `s3://BUCKET/PREFIX` or a directory.
     #[prost(string, tag = "2")]
     pub url: ::prost::alloc::string::String,
     /// When the cluster's metadata was last backed up, if ever.
@@ -11134,7 +11134,8 @@ impl ::prost::Name for Drill {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct RepositoryAccess {
-    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes mount.
+    /// `nfs://SERVER/EXPORT`, `smb://SERVER/SHARE`, `s3://BUCKET/PREFIX`, or the absolute path of a directory that all
+    /// hosts mount. `proxmox://STORAGE` copies the address and the login of an NFS or SMB storage of Proxmox VE.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
     /// The key or passphrase that encrypts the repository. Keep a copy outside the cluster.
@@ -11152,7 +11153,7 @@ pub struct RepositoryAccess {
     /// Whether the S3 server may be reached without TLS.
     #[prost(bool, tag = "6")]
     pub allow_http: bool,
-    /// The access key for S3.
+    /// The access key for S3, or the login for SMB.
     #[prost(message, optional, tag = "7")]
     pub credentials: ::core::option::Option<S3Credentials>,
     /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
@@ -11169,14 +11170,14 @@ impl ::prost::Name for RepositoryAccess {
         "/blockd.v1.RepositoryAccess".into()
     }
 }
-/// An access key for S3.
+/// An access key for S3, or the login for an SMB share.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct S3Credentials {
-    /// Its id.
+    /// The key's id, or the user's name. A domain and a backslash may precede the name.
     #[prost(string, tag = "1")]
     pub access_key_id: ::prost::alloc::string::String,
-    /// Its secret.
+    /// The key's secret, or the user's password.
     #[prost(string, tag = "2")]
     pub secret_access_key: ::prost::alloc::string::String,
 }
@@ -11246,7 +11247,7 @@ pub struct SetRepositoryRequest {
     /// Name of the repository.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The new access key.
+    /// The new access key or login.
     #[prost(message, optional, tag = "2")]
     pub credentials: ::core::option::Option<S3Credentials>,
     /// The new limit on the bytes per second of all jobs together, or 0 for none.
@@ -11255,7 +11256,7 @@ pub struct SetRepositoryRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// The new `s3://BUCKET/PREFIX` or directory.
+    /// The new address, in any form that `AddRepository` accepts.
     #[prost(string, optional, tag = "5")]
     pub url: ::core::option::Option<::prost::alloc::string::String>,
     /// The new URL of the S3 server, or empty for Amazon's.
@@ -11359,6 +11360,9 @@ pub struct BackupDaemon {
     /// The state of its cache, once it has used that.
     #[prost(message, optional, tag = "3")]
     pub cache: ::core::option::Option<CacheStats>,
+    /// The names of the NFS and SMB storages of Proxmox VE on its host, each of which can hold a repository.
+    #[prost(string, repeated, tag = "650")]
+    pub proxmox_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for BackupDaemon {
     const NAME: &'static str = "BackupDaemon";

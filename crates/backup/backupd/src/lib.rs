@@ -20,6 +20,7 @@
 //! | [`repositories`], [`volumes`], [`transfer`] | repositories, volumes, and copying between them |
 //! | [`mod@format`] | the names and the JSON that the daemon stores in a repository |
 //! | `checks` | checking that this node has what every node needs |
+//! | `proxmox_storages` | the shares that Proxmox VE knows |
 //! | `space` | reserving the space of a restore, and keeping its data thin |
 //! | `history` | the backups that belong to one volume, under all its names |
 //! | `hooks` | the executables that root has installed |
@@ -36,6 +37,7 @@ pub mod format;
 mod history;
 mod hooks;
 pub mod job;
+mod proxmox_storages;
 pub mod repositories;
 mod runner;
 mod space;

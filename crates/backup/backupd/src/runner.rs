@@ -243,8 +243,15 @@ impl Runner {
     fn must_defer(&self, state: &BackupState, task: &Task, waited: Duration) -> bool {
         let Some(repository) = state.repository_of(&task.work) else { return false };
         let lacking = state.lacking(&Need::repository(repository));
-        let others_go_first = lacking.iter().any(|(node, _)| *node == self.daemon.node)
-            && waited < claim_delay(task, &self.daemon.node) + HEAD_START;
+        // A new address may name a storage, which only a host with Proxmox VE can look up.
+        let has_storages = |daemon: &DaemonStatus| !daemon.stopped && !daemon.proxmox_storages.is_empty();
+        let is_less_able =
+            if matches!(task.work, Work::Connect(_)) && state.values::<DaemonStatus>().any(has_storages) {
+                !state.find::<DaemonStatus>(&self.daemon.node).is_some_and(has_storages)
+            } else {
+                lacking.iter().any(|(node, _)| *node == self.daemon.node)
+            };
+        let others_go_first = is_less_able && waited < claim_delay(task, &self.daemon.node) + HEAD_START;
         task.state() == JobState::Queued
             && !task.cancel_requested
             && (others_go_first || state.must_yield(&task.work))

@@ -110,6 +110,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
             daemon.follow_state(),
             cache::run(&daemon),
             crate::checks::run(&daemon),
+            crate::proxmox_storages::announce(&daemon),
             runner.run(),
             crate::tiers::schedule(&daemon)
         );

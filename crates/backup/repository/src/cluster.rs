@@ -63,7 +63,9 @@ impl From<Error> for Failure {
                 new(ErrorCode::UNUSABLE_REPOSITORY).with_exit(exit::PRECONDITION)
             }
             Error::WrongKey { .. } => new(ErrorCode::WRONG_REPOSITORY_KEY),
-            Error::Storage { .. } | Error::Unresponsive { .. } => new(ErrorCode::REPOSITORY_UNAVAILABLE),
+            Error::Storage { .. } | Error::Unresponsive { .. } | Error::Mount { .. } => {
+                new(ErrorCode::REPOSITORY_UNAVAILABLE)
+            }
             Error::Denied { .. } => new(ErrorCode::REPOSITORY_UNAVAILABLE).with_exit(exit::PERMISSION),
             Error::NoSuchBackup { .. } | Error::BeingDeleted { .. } => new(ErrorCode::BACKUP_NOT_FOUND),
             Error::Damaged(_)

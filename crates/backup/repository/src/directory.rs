@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 
+use crate::nas::Mount;
 use crate::storage::Entry;
 use crate::workers::{Pulse, Workers};
 use crate::{Error, Result, mount, to_usize};
@@ -42,12 +43,19 @@ pub(crate) struct Directory {
     /// The configuration and its copy, of which at least one exists while the directory is mounted.
     sentinels: Option<[PathBuf; 2]>,
     workers: Arc<Workers>,
+    /// The share that `root` leads to, if blockd has mounted it. Each call holds a copy, also while it hangs.
+    mount: Option<Arc<Mount>>,
 }
 
 impl Directory {
     pub fn new(url: &str, root: PathBuf) -> Self {
         let workers = Arc::new(Workers::new(url, &root.to_string_lossy()));
-        Self { url: url.into(), root, file_system: FileSystem::Other, sentinels: None, workers }
+        Self { url: url.into(), root, file_system: FileSystem::Other, sentinels: None, workers, mount: None }
+    }
+
+    pub fn on_mount(url: &str, mount: Arc<Mount>) -> Self {
+        let directory = Self::new(url, mount.root.clone());
+        Self { mount: Some(mount), ..directory }
     }
 
     /// With `create`, a missing directory is created. Its parents are not, because they may be a missing mount.
@@ -245,7 +253,11 @@ impl Directory {
     }
 
     fn cannot_create(&self, error: &io::Error) -> Error {
-        let advice = "Check that its parent is mounted and writable";
+        let advice = if self.mount.is_some() {
+            "On the NAS, allow writing to the share: for NFS to root on every host, and for SMB to the user"
+        } else {
+            "Check that its parent is mounted and writable"
+        };
         Error::Invalid(format!("cannot use {} as a backup repository: {error}. {advice}", self.url))
     }
 

@@ -29,6 +29,8 @@ pub enum Error {
     Storage { location: String, action: &'static str, object: String, reason: String },
     #[error("the backup repository at {location} does not respond. {}", Obstacle::Outage.advice())]
     Unresponsive { location: String },
+    #[error("cannot mount {location}: {reason}. {advice}")]
+    Mount { location: String, reason: String, advice: &'static str },
     #[error(
         "access to {object} in {location} was denied: {reason}. Check the credentials, their permissions and \
          the region"
@@ -79,7 +81,7 @@ impl Error {
     /// Whether the same operation may succeed later without any change by the operator.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Storage { .. } | Self::Unresponsive { .. } => self.is_outage(),
+            Self::Storage { .. } | Self::Unresponsive { .. } | Self::Mount { .. } => self.is_outage(),
             _ => matches!(self, Self::Fenced { .. } | Self::Source { .. } | Self::Sink { .. }),
         }
     }
@@ -90,7 +92,8 @@ impl Error {
             Self::Storage { reason, .. } => {
                 matches!(Obstacle::of(reason), Obstacle::Outage | Obstacle::Clock)
             }
-            _ => matches!(self, Self::NoRepository { .. } | Self::Unresponsive { .. }),
+            // A NAS that is starting may refuse a mount for any reason.
+            _ => matches!(self, Self::NoRepository { .. } | Self::Unresponsive { .. } | Self::Mount { .. }),
         }
     }
 
@@ -192,7 +195,8 @@ impl Obstacle {
                  names the endpoint's host and has not expired"
             }
             Self::Caching => {
-                "Unmount it on every node and mount it with them, or a prune could damage backups"
+                "A prune could damage backups, so give the share as nfs://SERVER/EXPORT or smb://SERVER/SHARE, or \
+                 unmount it on every host and mount it with them"
             }
             Self::Fuse => {
                 "If the mount caches listings, a prune can destroy another host's backups. Use S3, NFS or SMB, \

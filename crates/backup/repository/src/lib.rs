@@ -27,6 +27,7 @@ mod format;
 mod loophole;
 pub mod metadata;
 mod mount;
+mod nas;
 mod object_lock;
 mod owner;
 mod packer;

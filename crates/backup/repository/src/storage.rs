@@ -16,6 +16,7 @@ use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use schema::backups::share::Share;
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};
@@ -23,7 +24,7 @@ use crate::directory::Directory;
 use crate::error::Obstacle;
 use crate::loophole::{CONSENT, Loophole, refusal};
 use crate::threads::blocking;
-use crate::{Error, Result};
+use crate::{Error, Result, nas};
 
 /// Long enough for the packs in flight to share an uplink of 1 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -38,15 +39,15 @@ const FOREIGN_KEY: &str = "stored using a form of Server Side Encryption";
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Location {
-    /// `s3://BUCKET/PREFIX`, `file:///PATH` or an absolute path.
+    /// `nfs://SERVER/EXPORT`, `smb://SERVER/SHARE`, `s3://BUCKET/PREFIX`, `file:///PATH` or an absolute path.
     pub url: String,
     /// The URL of the S3 server. The default is Amazon's.
     pub endpoint: Option<String>,
     /// The S3 region. The default is `us-east-1`.
     pub region: Option<String>,
-    /// The ID of the S3 access key.
+    /// The ID of the S3 access key, or the user of an SMB share.
     pub access_key_id: Option<String>,
-    /// The secret of the S3 access key.
+    /// The secret of the S3 access key, or that user's password.
     pub secret_access_key: Option<String>,
     /// Certificates in PEM format to trust in addition to the system's.
     pub ca_pem: Option<String>,
@@ -74,8 +75,11 @@ impl Location {
             return Ok(PathBuf::from(&self.url));
         }
         let url = url::Url::parse(&self.url).ok().filter(|url| url.scheme() == "file");
-        url.and_then(|url| url.to_file_path().ok())
-            .ok_or_else(|| self.invalid("give s3://BUCKET/PREFIX or the absolute path of a directory"))
+        url.and_then(|url| url.to_file_path().ok()).ok_or_else(|| {
+            self.invalid(
+                "give nfs://SERVER/EXPORT, smb://SERVER/SHARE, s3://BUCKET/PREFIX or an absolute path",
+            )
+        })
     }
 
     fn s3(&self, bucket_and_prefix: &str) -> Result<Storage> {
@@ -234,7 +238,12 @@ impl Storage {
         if location.needs_versions() {
             return Err(location.invalid("a directory has neither locks nor versions. Use an S3 bucket"));
         }
-        let directory = Directory::new(&location.url, location.directory()?);
+        let share = Share::parse(&location.url, location.access_key_id.as_deref().unwrap_or_default())
+            .map_err(|failure| Error::Invalid(format!("{}. {}", failure.message, failure.fix)))?;
+        let directory = match share {
+            Some(share) => Box::pin(nas::connect(&location, share)).await?,
+            None => Directory::new(&location.url, location.directory()?),
+        };
         let directory = directory.open(create).await?;
         Ok(Self::on(Backend::Directory(Box::new(directory)), &location.url))
     }

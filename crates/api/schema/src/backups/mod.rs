@@ -12,6 +12,7 @@ mod policy;
 mod repository;
 pub mod retention;
 mod schedules;
+pub mod share;
 mod sharing;
 pub mod state;
 mod status;

@@ -4,7 +4,7 @@
 
 use crate::repositories::{self, Repo};
 use crate::transfer::with_progress;
-use crate::{Error, Job, Outcome, Result};
+use crate::{Error, Job, Outcome, Result, proxmox_storages};
 use api::v1::EventKind;
 use client::backup_rows::{self, Commit};
 use errors::ErrorCode;
@@ -14,6 +14,18 @@ use schema::rows::{
     Catalog, ProposedAccess, RepositoryConfig, RepositoryResult, RepositorySecret, RepositoryStatus,
 };
 use std::collections::BTreeSet;
+
+/// If a repository is being added by the name of a Proxmox VE storage, stores the address and the login of its share.
+pub async fn resolve(job: &Job, name: &str) -> Result<()> {
+    let config = backup_rows::get::<RepositoryConfig>(&job.daemon.control, name).await?;
+    let secret = backup_rows::get::<RepositorySecret>(&job.daemon.control, name).await?;
+    if let Some((mut config, mut secret)) = config.zip(secret)
+        && proxmox_storages::resolve(&job.daemon, &mut config.value, &mut secret.value).await?
+    {
+        job.commit(Commit::new().put(name, &config.value).put(name, &secret.value)).await?;
+    }
+    Ok(())
+}
 
 /// Records the ID of a repository that is being added, which makes all nodes check it. Returns the new settings.
 pub async fn register(job: &Job, repo: &Repo) -> Result<RepositoryConfig> {
@@ -43,7 +55,8 @@ pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outc
         return Err(Error::new(ErrorCode::TASK_INTERRUPTED, message).fix("run the command again"));
     };
     let ProposedAccess { mut config, force, access_key_id, secret_access_key } = proposed;
-    let secret = RepositorySecret { key, access_key_id, secret_access_key, proposed: None };
+    let mut secret = RepositorySecret { key, access_key_id, secret_access_key, proposed: None };
+    proxmox_storages::resolve(daemon, &mut config, &mut secret).await?;
     let (location, key) = repository::cluster::access(&config, &secret)?;
     let found = repositories::reach(location, key).await.map_err(|error| {
         error.cause(format!("node {} has tried the new settings, and the old ones remain", daemon.node))

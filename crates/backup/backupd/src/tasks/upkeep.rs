@@ -24,6 +24,7 @@ const LISTED_MAX: usize = 1000;
 
 pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
     let daemon = &*job.daemon;
+    super::address::resolve(job, name).await?;
     let (config, location, key) = repositories::access(daemon, name).await?;
     if config.connected {
         return super::address::change(job, name, config).await;

@@ -4,6 +4,7 @@ use crate::commands::job;
 use crate::prelude::*;
 pub use admin::values::name;
 use repository::Repository;
+use schema::backups::share::SMB_SCHEME;
 use schema::rows::RepositoryConfig;
 
 const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";
@@ -63,7 +64,8 @@ pub struct Access {
     /// File with the repository's key or passphrase [default: the value of `BLOCKD_REPOSITORY_KEY`]
     #[arg(long, value_name = "FILE", requires = "url")]
     key_file: Option<PathBuf>,
-    /// File with the lines `AWS_ACCESS_KEY_ID=...` and `AWS_SECRET_ACCESS_KEY=...` [default: those variables]
+    /// File with the lines `username=...` and `password=...` for SMB, or `AWS_ACCESS_KEY_ID=...` and
+    /// `AWS_SECRET_ACCESS_KEY=...` for S3 [default: a guest login for SMB, and those variables for S3]
     #[arg(long, value_name = "FILE", requires = "url")]
     credentials_file: Option<PathBuf>,
     /// URL of the S3 server [default: Amazon S3]
@@ -88,6 +90,8 @@ impl Access {
     pub fn load(&self, url: &str) -> Result<v1::RepositoryAccess> {
         let key = self.key_file.as_deref().map(read).transpose()?.or_else(|| variable(KEY_VARIABLE));
         let key = key.map(|text| repository::Key::new(&text)).transpose()?;
+        let has_credentials =
+            url.starts_with("s3://") || (url.starts_with(SMB_SCHEME) && self.credentials_file.is_some());
         Ok(v1::RepositoryAccess {
             url: url.into(),
             key: key.map(|key| key.expose().to_owned()).unwrap_or_default(),
@@ -96,17 +100,30 @@ impl Access {
             ca_pem: self.ca_file.as_deref().map(read).transpose()?,
             allow_http: self.allow_http,
             as_of_ms: self.as_of,
-            credentials: url
-                .starts_with("s3://")
+            credentials: has_credentials
                 .then(|| credentials(self.credentials_file.as_deref()))
                 .transpose()?,
         })
     }
 }
 
-/// Returns the ID and the secret of an S3 access key, from `file` or else from the environment.
+/// Reads a login in the format of mount.cifs(8). Spaces in a password count.
+fn smb_login(text: &str) -> Option<v1::S3Credentials> {
+    let value = |prefix: &str| text.lines().find_map(|line| line.trim_start().strip_prefix(prefix));
+    let user = value("username=")?.trim();
+    let access_key_id = match value("domain=").map(str::trim) {
+        None | Some("") => user.to_owned(),
+        Some(domain) => format!("{domain}\\{user}"),
+    };
+    Some(v1::S3Credentials { access_key_id, secret_access_key: value("password=")?.to_owned() })
+}
+
+/// Returns the login for SMB or the access key for S3 in `file`, or else the access key in the environment.
 pub fn credentials(file: Option<&Path>) -> Result<v1::S3Credentials> {
     let text = file.map(read).transpose()?;
+    if let Some(login) = text.as_deref().and_then(smb_login) {
+        return Ok(login);
+    }
     let value = |name: &str| {
         let found = match &text {
             Some(text) => {
@@ -118,7 +135,10 @@ pub fn credentials(file: Option<&Path>) -> Result<v1::S3Credentials> {
             None => variable(name),
         };
         found.ok_or_else(|| {
-            let fix = format!("set that variable, or give --credentials-file with a line {name}=...");
+            let fix = format!(
+                "set that variable, or give --credentials-file with a line {name}=...; for SMB, the file \
+                 needs username=... and password=... instead"
+            );
             Failure::usage(format!("S3 needs {name}"), fix)
         })
     };

@@ -76,19 +76,20 @@ impl Command {
 /// Without a key, the command creates the repository and prints its new key. Keep that key outside the cluster,
 /// because no backup can be read without it. With a key, the command adds an existing repository.
 ///
-/// The backup daemons on all nodes must be able to reach the repository, but this host need not. A directory must
-/// therefore be on a file system that all nodes mount at the same path.
+/// Every host mounts an NFS or SMB share by itself, and the repository is the folder `blockd` in it. A storage of
+/// Proxmox VE stands for its share. If you give a path instead, all hosts must have the same file system mounted there.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
-    "repository add nas /mnt/nas/blockd",
+    "repository add nas nfs://nas.lan/volume1/backups",
+    "repository add nas proxmox://synology",
     "repository add far s3://backups/lab --s3-endpoint https://s3.lan --credentials-file s3",
-    "repository add nas /mnt/nas/blockd --key-file nas.key",
+    "repository add nas smb://nas.lan/backups --credentials-file login --key-file nas.key",
 ))]
 pub struct Add {
     /// Name by which this cluster refers to the repository.
     #[arg(value_parser = access::name)]
     name: String,
-    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory.
+    /// `nfs://SERVER/EXPORT`, `smb://SERVER/SHARE`, `proxmox://STORAGE`, `s3://BUCKET/PREFIX`, or an absolute path.
     url: String,
     #[command(flatten)]
     access: Access,
@@ -123,6 +124,8 @@ impl Add {
             text += &format!("\nIts key is:\n\n    {key}\n\n");
             text += "Store the key outside this cluster now. If the cluster is lost, no backup can be read without it.";
         }
+        // The job replaces the name of a Proxmox VE storage by the address of its share.
+        let url = json.get("url").and_then(|stored| stored.as_str()).unwrap_or(&url);
         let created = json.get("created");
         let backups = json.get("backups");
         let json =
@@ -131,7 +134,7 @@ impl Add {
     }
 }
 
-/// Change the address, the S3 credentials or the bandwidth limit of a repository.
+/// Change the address, the credentials or the bandwidth limit of a repository.
 ///
 /// The command moves no data. A new address counts only once a node has found the same repository there, with all its
 /// backups. Running jobs continue with the new values.
@@ -141,13 +144,14 @@ impl Add {
 pub struct Set {
     /// Name of the repository.
     name: String,
-    /// File with the lines `AWS_ACCESS_KEY_ID=...` and `AWS_SECRET_ACCESS_KEY=...`.
+    /// File with the lines `username=...` and `password=...` for SMB, or `AWS_ACCESS_KEY_ID=...` and
+    /// `AWS_SECRET_ACCESS_KEY=...` for S3.
     #[arg(long, value_name = "FILE", group = "changes")]
     credentials_file: Option<PathBuf>,
     /// Limit on the transfer rate of all jobs together, such as 20MB/s, or 0 for none.
     #[arg(long, value_name = "RATE", value_parser = access::rate, group = "changes")]
     bwlimit: Option<u64>,
-    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory.
+    /// `nfs://SERVER/EXPORT`, `smb://SERVER/SHARE`, `proxmox://STORAGE`, `s3://BUCKET/PREFIX`, or an absolute path.
     #[arg(long, group = "changes")]
     url: Option<String>,
     /// URL of the S3 server, or "" for Amazon S3.

@@ -5,6 +5,7 @@ use super::plan::Plan;
 use super::upkeep;
 use crate::core::calls::call::Result;
 use errors::{ErrorCode, Failure, exit};
+use schema::backups::share::{SMB_SCHEME, Share};
 use schema::backups::state::{BackupState, Task};
 use schema::backups::volume_record_name;
 use schema::rows::task_work::Work;
@@ -86,6 +87,7 @@ pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryReque
     }
     let (config, secret) = RepositoryConfig::from_api(access.unwrap_or_default());
     check_urls(&config)?;
+    Share::parse(&config.url, &secret.access_key_id)?;
     if lock_ms.is_some_and(|lock_ms| !LOCK_RANGE_MS.contains(&lock_ms)) {
         return Err(invalid("the duration of the lock is out of range", "give between 10s and 3653d"));
     }
@@ -130,10 +132,13 @@ fn set_address(config: &mut RepositoryConfig, request: &v1::SetRepositoryRequest
         *field = new.clone().or(field.take()).filter(|value| is_s3 && !value.is_empty());
     }
     config.allow_http = is_s3 && request.allow_http.unwrap_or(config.allow_http);
-    if !is_s3 && (has_s3_option || request.credentials.is_some()) {
-        return Err(invalid(format!("{} is a directory", config.url), "omit the options for S3"));
-    }
     check_urls(config)?;
+    if !is_s3 && has_s3_option {
+        return Err(invalid(format!("{} is not on S3", config.url), "omit the options for S3"));
+    }
+    if !is_s3 && !config.url.starts_with(SMB_SCHEME) && request.credentials.is_some() {
+        return Err(invalid(format!("{} takes no credentials", config.url), "omit them"));
+    }
     Ok(has_s3_option || request.url.is_some())
 }
 
@@ -148,12 +153,16 @@ pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryReque
         return Err(failure.fix("wait for that job, or cancel it: blockctl job list").into());
     }
     config.bwlimit = request.bwlimit.or(config.bwlimit).filter(|limit| *limit > 0);
+    let was_smb = config.url.starts_with(SMB_SCHEME);
     let has_address = set_address(&mut config, &request)?;
     if has_address || request.credentials.is_some() {
         let (access_key_id, secret_access_key) = match request.credentials.clone() {
             Some(new) => (new.access_key_id, new.secret_access_key),
+            // A secret for S3 must not be tried as a password, nor the reverse.
+            None if was_smb != config.url.starts_with(SMB_SCHEME) => (String::new(), String::new()),
             None => (secret.access_key_id.clone(), secret.secret_access_key.clone()),
         };
+        Share::parse(&config.url, &access_key_id)?;
         let proposed =
             Some(ProposedAccess { config, force: request.force, access_key_id, secret_access_key });
         let plan = Plan::new(cx).put(name, &RepositorySecret { proposed, ..secret });

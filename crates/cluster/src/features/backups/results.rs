@@ -95,6 +95,7 @@ pub fn list_backup_daemons(cx: &BackupContext, _: v1::ListRequest) -> Result<v1:
     let daemons = running.map(|(node, daemon)| v1::BackupDaemon {
         node: node.into(),
         socket: daemon.socket.clone(),
+        proxmox_storages: daemon.proxmox_storages.clone(),
         cache: (daemon.cache != v1::CacheStats::default()).then_some(daemon.cache),
     });
     Ok(v1::BackupDaemons { daemons: daemons.collect() })

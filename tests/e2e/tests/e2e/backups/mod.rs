@@ -4,6 +4,7 @@ mod directory;
 mod guests;
 mod https;
 mod memory;
+mod nas;
 mod restorable;
 pub mod s3;
 mod standby;

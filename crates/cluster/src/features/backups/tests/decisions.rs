@@ -223,6 +223,25 @@ fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
 }
 
 #[test]
+fn a_share_cannot_bring_mount_options() {
+    let mut fleet = fleet();
+    let mut add = |url: &str, user: &str| {
+        let credentials = Some(v1::S3Credentials { access_key_id: user.into(), ..Default::default() });
+        let access = Some(v1::RepositoryAccess {
+            url: url.into(),
+            key: "k".into(),
+            credentials,
+            ..Default::default()
+        });
+        let request = v1::AddRepositoryRequest { name: "nas".into(), access, ..Default::default() };
+        fleet.call(rpc::AddRepository, request).map(drop).map_err(|refusal| refusal.code())
+    };
+    assert_eq!(add("smb://nas/b,suid", "ann"), Err(ErrorCode::USAGE));
+    assert_eq!(add("smb://nas/b", "ann,suid"), Err(ErrorCode::USAGE));
+    assert_eq!(add("smb://nas/b", "ann"), Ok(()));
+}
+
+#[test]
 fn the_audit_log_gets_no_secrets() {
     let credentials =
         Some(v1::S3Credentials { access_key_id: "hunter2".into(), secret_access_key: "hunter2".into() });
