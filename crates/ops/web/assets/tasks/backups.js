@@ -22,16 +22,55 @@ import { volumeNameField } from './volumes.js';
 
 const MEGABYTE = 1e6;
 
-/** @param {string} url */
-const isS3 = (url) => url?.trim().startsWith('s3://');
 const storedBox = () => checkbox('I have stored the key outside this cluster', 'stored', { required: true });
+
+/**
+ * Splits the URL of a repository into the values of its form.
+ * @param {string} url
+ */
+function addressOf(url) {
+  const [, kind, server, path] = url.match(/^(nfs|smb):\/\/([^/]*)\/(.*)$/) ?? [];
+  if (!kind) return { kind: url.startsWith('s3://') ? 's3' : 'directory', url };
+  return { kind, server, share: kind === 'nfs' ? `/${path}` : path };
+}
+
+/**
+ * The `kind` of a Proxmox VE storage is its URL.
+ * @param {Values} values
+ */
+function urlOf({ kind, server, share, url }) {
+  if (kind !== 'nfs' && kind !== 'smb') return url?.trim() ?? kind;
+  const host = server.trim();
+  const isBareIpv6 = host.includes(':') && !host.startsWith('[');
+  return `${kind}://${isBareIpv6 ? `[${host}]` : host}/${share.trim().replace(/^\//, '')}`;
+}
+
+/** Resolves to the options for the place of a repository. The shares that Proxmox VE already knows come first. */
+async function locationKinds() {
+  const { daemons } = await get('/backup-daemons');
+  const storages = new Set(daemons.flatMap((daemon) => daemon.proxmox_storages));
+  return [
+    ...[...storages].map((name) => [`proxmox://${name}`, `Proxmox storage ${name}`]),
+    ['nfs', 'NAS with NFS'],
+    ['smb', 'NAS with SMB'],
+    ['s3', 'S3 server'],
+    ['directory', 'Directory that all hosts mount'],
+  ];
+}
 
 /**
  * `old` is the repository that is being edited, if any.
  * @param {Values} values
+ * @param {string[][]} kinds
  * @param {Api.Repository} [old]
  */
-function locationFields(values, old) {
+function locationFields(values, kinds, old) {
+  const before = old && addressOf(old.url);
+  const initial = before?.kind ?? kinds[0][0];
+  const kind = values.kind ?? initial;
+  const isShare = kind !== 's3' && kind !== 'directory';
+  const mounts = isShare && 'Every host connects by itself. The backups go into the folder "blockd" of the share.';
+  const example = kind === 'nfs' ? 'Such as /volume1/backups. Let root on every host write to it.' : 'Such as backups.';
   const keeps = old && 'Leave it empty to keep the stored one.';
   const limit = {
     type: 'number',
@@ -41,13 +80,18 @@ function locationFields(values, old) {
     value: old?.bwlimit ? old.bwlimit / MEGABYTE : null,
   };
   return [
-    textField(
-      'Location',
-      'url',
-      { value: old?.url },
-      's3://BUCKET/PREFIX, or a directory that all hosts mount, such as /mnt/nas/blockd.',
-    ),
-    isS3(values.url) && [
+    field('Location', select('kind', kinds, initial), mounts),
+    (kind === 'nfs' || kind === 'smb') && [
+      textField('Server', 'server', { value: before?.server }, 'Its name or IP address.'),
+      textField('Share', 'share', { value: before?.share }, example),
+    ],
+    kind === 'smb' && [
+      textField('User', 'access', { required: Boolean(values.secret) }, keeps ?? 'Empty if the share needs no login.'),
+      secretField('Password', 'secret', Boolean(values.access)),
+    ],
+    kind === 'directory' && textField('Path', 'url', { value: before?.url }, 'Such as /mnt/cephfs/blockd.'),
+    kind === 's3' && [
+      textField('Bucket', 'url', { value: before?.url }, 'As s3://BUCKET/PREFIX.'),
       optionalField('S3 server', 'endpoint', old?.s3_endpoint, 'Such as https://s3.example.com. Empty for Amazon.'),
       values.endpoint?.startsWith('http://') && checkbox('Connect without TLS', 'insecure', { required: true }),
       optionalField('Region', 'region', old?.s3_region),
@@ -78,7 +122,8 @@ async function checkNodes(name, success) {
   return { title: success, fields: notice('warn', 'The latest check of some nodes has failed', ...failures) };
 }
 
-export const addRepository = task(() => {
+export const addRepository = task(async () => {
+  const kinds = await locationKinds();
   // The key is shown before it is used, so that a lost response cannot leave a repository with an unknown key.
   const key = `blockd-key-${randomHex(32)}`;
   const modes = [
@@ -90,7 +135,7 @@ export const addRepository = task(() => {
     text: 'A repository keeps encrypted backups outside the cluster. It is added only if a node can open it.',
     fields: (values) => [
       textField('Name', 'name'),
-      locationFields(values),
+      locationFields(values, kinds),
       field('Contents', select('mode', modes, 'create')),
       values.mode === 'connect'
         ? secretField('Its key or passphrase', 'key', true)
@@ -104,7 +149,7 @@ export const addRepository = task(() => {
     async run(values, show) {
       const accepted = await request('POST', '/repositories', {
         name: values.name,
-        url: values.url.trim(),
+        url: urlOf(values),
         create: values.mode === 'create',
         key: values.key ?? key,
         s3_endpoint: values.endpoint || null,
@@ -124,6 +169,7 @@ export const addRepository = task(() => {
 export const editRepository = task(async (name) => {
   const old = (await get('/repositories')).repositories.find((other) => other.name === name);
   if (!old) throw { message: `repository ${name} does not exist` };
+  const kinds = await locationKinds();
   /**
    * @param {string} value
    * @param {string} before
@@ -132,13 +178,13 @@ export const editRepository = task(async (name) => {
   return {
     title: `Edit repository ${name}`,
     text: 'No data is moved. A new location counts only once a node has found the same repository there, with all its backups.',
-    fields: (values) => locationFields(values, old),
+    fields: (values) => locationFields(values, kinds, old),
     submit: 'Test and save',
     async run(values, show) {
       const endpoint = changed(values.endpoint, old.s3_endpoint);
       const accepted = await request('PATCH', '/repositories/{name}', {
         name,
-        url: changed(values.url.trim(), old.url),
+        url: changed(urlOf(values), old.url),
         s3_endpoint: endpoint,
         s3_region: changed(values.region, old.s3_region),
         ca_pem: values.ca || null,

@@ -141,10 +141,13 @@ fn schedule_backups(host: &Host, page: &Page) -> Result<()> {
     page.browser.wait_for("//section[header/h2='Unprotected volumes']//a[.='web']")?;
     page.inspect("unprotected")?;
     page.press("Add repository")?;
-    page.fill(&[("name", "nas"), ("url", "/mnt/nas/blockd")])?;
+    page.fill(&[("name", "nas"), ("server", "127.0.0.1"), ("share", "/absent")])?;
     let key = page.snippet()?;
     page.tick("stored")?;
     page.inspect("dialog-repository")?;
+    page.submit("Cannot mount nfs://127.0.0.1/absent")?;
+    page.choose("kind", "directory")?;
+    page.fill(&[("url", "/mnt/nas/blockd")])?;
     page.submit("Added repository nas")?;
     page.press("Test")?;
     page.submit("Repository nas is readable")?;
