@@ -22,6 +22,10 @@ chroot "$1" modprobe --set-version "${package#linux-image-}" --show-depends --al
 # Work at boot that takes many seconds under emulation.
 chroot "$1" systemctl mask getty.target serial-getty@ttyS0.service ldconfig.service e2scrub_reap.service \
     systemd-journal-catalog-update.service timers.target lvm2-monitor.service
+# Only one test needs the file servers, and it starts them.
+for unit in nfs- rpcbind ksmbd; do
+    rm -f "$1"/etc/systemd/system/*.wants/"$unit"*
+done
 echo guest > "$1/etc/hostname"
 echo '127.0.0.1 localhost guest' > "$1/etc/hosts"
 echo 0123456789abcdef0123456789abcdef > "$1/etc/machine-id"

@@ -9,7 +9,8 @@ use std::process::Command;
 
 /// The packages in the image, besides the essential ones.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static,\
-    lvm2,mdadm,perl,thin-provisioning-tools,qemu-utils/bookworm-backports";
+    lvm2,mdadm,perl,thin-provisioning-tools,nfs-kernel-server,ksmbd-tools,cifs-utils,\
+    qemu-utils/bookworm-backports";
 const ADD_KERNEL: &str = include_str!("../scripts/add-kernel.sh");
 /// The files that are added to the initial RAM disk for each machine.
 const PROGRAMS: [(&str, &str); 2] =

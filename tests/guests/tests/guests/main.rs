@@ -8,6 +8,7 @@
 mod adoption;
 mod disks;
 mod kernel_devices;
+mod nas;
 mod remote_mapping;
 mod unused_devices;
 mod workload;
