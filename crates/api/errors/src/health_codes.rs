@@ -44,6 +44,10 @@ health_codes! {
     /// the backups fail or are too slow. `blockctl job list` tells which.
     BACKUP_OVERDUE "A scheduled backup is overdue"
 
+    /// The repository comes from a recovery kit, so this cluster makes no backups in it and renews no locks. If the
+    /// site that saved the kit is gone for good, run `blockctl repository set NAME --take-over`.
+    BACKUP_READ_ONLY "A recovered repository is still read-only"
+
     /// Jobs of the backup daemons are waiting, and no daemon has worked on any for two minutes, or for twelve if one is
     /// waiting for a retry. Check `systemctl status blockd-backup` on the nodes. A daemon takes work only while its
     /// node's blockd is running. One daemon is enough to resume all jobs.

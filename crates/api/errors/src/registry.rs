@@ -365,6 +365,10 @@ error_codes! {
     /// the original.
     ENCRYPTION_REQUIRED = 2804, PRECONDITION, "Volume must be encrypted"
 
+    /// A repository from a recovery kit is read-only, so that a rehearsal cannot disturb the site that saved the kit.
+    /// If that site is gone for good, run `blockctl repository set NAME --take-over`.
+    REPOSITORY_NOT_TAKEN_OVER = 2805, STATE, "Repository is read-only after a recovery"
+
     /// Another client or a daemon changed the same setting, job or publication at the same moment. Nothing was changed.
     /// Repeat the command.
     RECORD_CHANGED = 2810, CONFLICT, "Conflicting change"

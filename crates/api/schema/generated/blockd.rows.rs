@@ -352,6 +352,9 @@ pub struct RepositoryConfig {
     /// The time in Unix milliseconds as of which a versioned bucket is read. The repository is then read-only.
     #[prost(uint64, optional, tag = "11")]
     pub as_of_ms: ::core::option::Option<u64>,
+    /// The ID of the cluster whose recovery kit has supplied it, in hexadecimal. While this is set, it is read-only.
+    #[prost(string, optional, tag = "640")]
+    pub recovered_from: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for RepositoryConfig {
     const NAME: &'static str = "RepositoryConfig";

@@ -10881,6 +10881,9 @@ pub struct Repository {
     /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
     #[prost(uint64, optional, tag = "31")]
     pub as_of_ms: ::core::option::Option<u64>,
+    /// Whether it comes from a recovery kit, and is read-only until `SetRepository` takes it over.
+    #[prost(bool, tag = "640")]
+    pub awaits_take_over: bool,
     /// The nodes whose latest periodic check of it has failed, each as `NODE: REASON`.
     #[prost(string, repeated, tag = "32")]
     pub node_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -11159,6 +11162,10 @@ pub struct RepositoryAccess {
     /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
     #[prost(uint64, optional, tag = "11")]
     pub as_of_ms: ::core::option::Option<u64>,
+    /// The id of the cluster whose recovery kit has supplied these settings, in hexadecimal. The repository is then
+    /// read-only until `SetRepository` takes it over.
+    #[prost(string, optional, tag = "640")]
+    pub recovered_from: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for RepositoryAccess {
     const NAME: &'static str = "RepositoryAccess";
@@ -11274,6 +11281,10 @@ pub struct SetRepositoryRequest {
     /// Accept the new address even if backups are missing there.
     #[prost(bool, tag = "10")]
     pub force: bool,
+    /// Declares that the cluster whose recovery kit has supplied the repository is gone. This cluster may then write, and
+    /// that one can no longer back up the volumes that it has in the repository.
+    #[prost(bool, tag = "640")]
+    pub take_over: bool,
 }
 impl ::prost::Name for SetRepositoryRequest {
     const NAME: &'static str = "SetRepositoryRequest";

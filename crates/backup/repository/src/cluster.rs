@@ -41,7 +41,9 @@ pub fn access(config: &RepositoryConfig, secret: &RepositorySecret) -> Result<(L
         secret_access_key: unless_empty(&secret.secret_access_key),
         ca_pem: config.ca_pem.clone(),
         allow_http: config.allow_http,
-        lock_ms: config.lock_ms,
+        // Testing or extending a lock is a write.
+        lock_ms: config.lock_ms.filter(|_| !config.is_read_only()),
+        awaits_take_over: config.recovered_from.is_some(),
         as_of_ms: config.as_of_ms,
     };
     Ok((location, Key::new(&secret.key)?))

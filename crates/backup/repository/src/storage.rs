@@ -58,6 +58,8 @@ pub struct Location {
     /// Shows a versioned bucket read-only, with everything that was written up to this time and that the bucket still
     /// holds, even if it was deleted or overwritten. In milliseconds since 1970 by the storage's clock.
     pub as_of_ms: Option<u64>,
+    /// Refuses every change, because the site whose recovery kit has supplied this location may still be running.
+    pub awaits_take_over: bool,
 }
 
 impl Location {
@@ -205,6 +207,7 @@ pub(crate) struct Storage {
     lock_ms: Option<u64>,
     /// With [`Location::as_of_ms`], the versions of each object that may be genuine. Listings show the first.
     past: Option<BTreeMap<String, Vec<Version>>>,
+    awaits_take_over: bool,
 }
 
 impl Storage {
@@ -213,12 +216,22 @@ impl Storage {
     }
 
     fn on(backend: Backend, url: &str) -> Self {
-        Self { backend, url: url.to_owned(), s3: None, bucket: None, lock_ms: None, past: None }
+        Self {
+            backend,
+            url: url.to_owned(),
+            s3: None,
+            bucket: None,
+            lock_ms: None,
+            past: None,
+            awaits_take_over: false,
+        }
     }
 
     /// With `create`, a missing directory is created. Its parents are not, because they may be a missing mount.
     pub async fn connect(location: &Location, create: bool) -> Result<Self> {
-        let mut storage = Self::connect_current(location.clone(), create).await?;
+        let mut storage =
+            Self::connect_current(location.clone(), create && !location.awaits_take_over).await?;
+        storage.awaits_take_over = location.awaits_take_over;
         if let Some((bucket, time_ms)) = storage.bucket.as_ref().zip(location.as_of_ms) {
             let mut past = bucket.versions().await?;
             past.retain(|name, versions| {
@@ -346,10 +359,13 @@ impl Storage {
     }
 
     fn check_writable(&self, name: &str) -> Result<()> {
-        if self.past.is_none() {
+        let reason = if self.past.is_some() {
+            "the repository is read-only, because it was opened as of an earlier time".into()
+        } else if self.awaits_take_over {
+            "the repository is read-only, because it comes from a recovery kit and was not taken over".into()
+        } else {
             return Ok(());
-        }
-        let reason = "the repository is read-only, because it was opened as of an earlier time".into();
+        };
         Err(Error::Denied { location: self.url.clone(), object: name.into(), reason })
     }
 

@@ -42,6 +42,12 @@ impl Action {
 }
 
 impl RepositoryConfig {
+    /// Returns whether the cluster must not change the repository.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.as_of_ms.is_some() || self.recovered_from.is_some()
+    }
+
     /// Splits `access` into the part that viewers may see, and the secrets.
     #[must_use]
     pub fn from_api(access: v1::RepositoryAccess) -> (RepositoryConfig, RepositorySecret) {
@@ -57,6 +63,7 @@ impl RepositoryConfig {
                 ca_pem,
                 allow_http,
                 as_of_ms,
+                recovered_from: access.recovered_from,
                 ..RepositoryConfig::default()
             },
             RepositorySecret { key, access_key_id, secret_access_key, proposed: None },

@@ -9,7 +9,7 @@ use api::v1::EventKind;
 use client::backup_rows::{self, Commit};
 use errors::ErrorCode;
 use proto::text::{abbreviate, count};
-use repository::{Control, Repository};
+use repository::{Control, Kind, Repository};
 use schema::rows::{
     Catalog, ProposedAccess, RepositoryConfig, RepositoryResult, RepositorySecret, RepositoryStatus,
 };
@@ -67,12 +67,37 @@ pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outc
         check_complete(job, name, &found).await?;
     }
     let (cluster, _) = repositories::identify_cluster(daemon).await?;
+    let mut message = format!("Changed repository {name}, which is at {}", config.url);
+    if let Some(lost) = &old.recovered_from
+        && config.recovered_from.is_none()
+    {
+        take_over(job, &found.clone().with_time(daemon.now_ms()), lost, &cluster).await?;
+        message = format!("Took over repository {name}, which this cluster can now write to");
+    }
     config.id = found.id().into();
     config.witness = found.advance_witness(&cluster, old.witness).await.unwrap_or(0);
-    let message = format!("Changed repository {name}, which is at {}", config.url);
     let commit = Commit::new().put(name, &config).put(name, &secret);
     let result = RepositoryResult { url: config.url, created: false, backups: None };
     Ok(Outcome::new(message, &result).with(commit).logged(EventKind::RepositoryChanged))
+}
+
+/// Gives `cluster` the names of the volumes that the cluster `lost` owns. Any third cluster keeps its own.
+async fn take_over(job: &Job, repository: &Repository, lost: &str, cluster: &str) -> Result<()> {
+    job.step("taking over the backups of the old site");
+    let mut backups = repository.list(None).await?.backups;
+    backups.retain(|backup| backup.kind == Kind::Volume);
+    for volume in BTreeSet::from_iter(backups.into_iter().map(|backup| backup.volume)) {
+        let owner = match repository.owner(&volume).await {
+            // One corrupt record must not keep all other volumes from being backed up.
+            Err(repository::Error::Damaged(_)) => continue,
+            result => result?,
+        };
+        // An interrupted promotion may have changed the owner without stopping the old site's running backup.
+        if owner.is_some_and(|owner| owner.cluster == lost || owner.cluster == cluster) {
+            repository.promote(&volume, cluster).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Fails unless `found` has every intact backup that the cluster knows. An old or unfinished copy has the right ID too.

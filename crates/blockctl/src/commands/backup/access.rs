@@ -100,6 +100,7 @@ impl Access {
             ca_pem: self.ca_file.as_deref().map(read).transpose()?,
             allow_http: self.allow_http,
             as_of_ms: self.as_of,
+            recovered_from: None,
             credentials: has_credentials
                 .then(|| credentials(self.credentials_file.as_deref()))
                 .transpose()?,

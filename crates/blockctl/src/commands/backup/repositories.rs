@@ -169,13 +169,18 @@ pub struct Set {
     /// Accept the new address even if backups are missing there.
     #[arg(long = "allow-missing")]
     force: bool,
+    /// After `kit import`, declare that the old site is gone. This cluster then continues its backups.
+    #[arg(long, group = "changes")]
+    take_over: bool,
 }
 
 impl Set {
     async fn run(self, context: &Context) -> Result<Output> {
-        let action =
-            format!("change repository {}{}", self.name, text_if(self.force, ", even if it loses backups"));
-        let change = context.risky_change(&action, &self.name, self.force)?;
+        let losing = text_if(self.force, ", even if it loses backups");
+        let taking =
+            text_if(self.take_over, ", and refuse further backups of the old site's volumes from there");
+        let action = format!("change repository {}{losing}{taking}", self.name);
+        let change = context.risky_change(&action, &self.name, self.force || self.take_over)?;
         let credentials = self.credentials_file.map(|file| access::credentials(Some(&file))).transpose()?;
         let request = v1::SetRepositoryRequest {
             name: self.name,
@@ -187,6 +192,7 @@ impl Set {
             s3_region: self.s3_region,
             ca_pem: self.ca_file.as_deref().map(access::read).transpose()?,
             force: self.force,
+            take_over: self.take_over,
             request_id: request_id(),
         };
         job::run(&change, "repository.set/1", request, Rpc::set_repository).await
@@ -230,6 +236,7 @@ fn show(shown: v1::Repository) -> Output {
         ("Bandwidth limit", access::rate_text(shown.bwlimit)),
         ("Object Lock", shown.lock_ms.map(Duration::from_millis).map(format_duration).unwrap_or_default()),
         ("Read-only, as of", shown.as_of_ms.map(format_date).unwrap_or_default()),
+        ("Read-only", text_if(shown.awaits_take_over, "until it is taken over")),
         ("Contents", format!("{} of {}", count(shown.backups, "backup"), count(shown.volumes, "volume"))),
         ("Damaged", list(&shown.damaged)),
         ("Unusable on", shown.node_failures.join("; ")),

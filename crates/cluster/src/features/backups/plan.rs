@@ -155,6 +155,7 @@ impl<'a> Plan<'a> {
         }
         for work in std::mem::take(&mut self.works) {
             if let Some(repository) = work.repository() {
+                super::repositories::check_taken_over(self.cx, repository, &work)?;
                 self = self.depend_on::<RepositoryConfig>(repository);
             }
             let identify = |name: &String| Some((name.clone(), state.volume_named(name)?.0.0));

@@ -31,6 +31,7 @@ pub fn list_repositories(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::R
             bwlimit: config.bwlimit,
             lock_ms: config.lock_ms,
             as_of_ms: config.as_of_ms,
+            awaits_take_over: config.recovered_from.is_some(),
             connected: config.connected,
             repository_id: config.id.clone(),
             volumes: cx.catalogs(name).filter(|catalog| !catalog.is_metadata()).count() as u64,
@@ -72,6 +73,7 @@ pub fn show_repository_access(
         ca_pem: config.ca_pem,
         allow_http: config.allow_http,
         as_of_ms: config.as_of_ms,
+        recovered_from: config.recovered_from,
         credentials: (!access_key_id.is_empty())
             .then_some(v1::S3Credentials { access_key_id, secret_access_key }),
     })
@@ -96,6 +98,9 @@ pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryReque
             "an earlier state of a repository is read-only",
             "give --key-file, and omit --create and --lock",
         ));
+    }
+    if config.recovered_from.is_some() && create {
+        return Err(invalid("a repository from a recovery kit must exist already", "omit --create"));
     }
     let plan = match config.as_of_ms {
         None => Plan::new(cx).put_schedule(upkeep::new_schedule(cx, &name)),
@@ -155,7 +160,10 @@ pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryReque
     config.bwlimit = request.bwlimit.or(config.bwlimit).filter(|limit| *limit > 0);
     let was_smb = config.url.starts_with(SMB_SCHEME);
     let has_address = set_address(&mut config, &request)?;
-    if has_address || request.credentials.is_some() {
+    if request.take_over && config.recovered_from.take().is_none() {
+        return Err(invalid(format!("repository {name} does not wait to be taken over"), "omit --take-over"));
+    }
+    if has_address || request.credentials.is_some() || request.take_over {
         let (access_key_id, secret_access_key) = match request.credentials.clone() {
             Some(new) => (new.access_key_id, new.secret_access_key),
             // A secret for S3 must not be tried as a password, nor the reverse.
@@ -172,6 +180,21 @@ pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryReque
         .put(name, &config)
         .put(name, &RepositorySecret { proposed: None, ..secret })
         .report(EventKind::RepositoryChanged, format!("Changed repository {name}")))
+}
+
+/// Refuses work that would change a repository from a recovery kit. The daemons would refuse it too, but only after
+/// they have taken snapshots for it.
+pub(super) fn check_taken_over(cx: &BackupContext, name: &str, work: &Work) -> Result<()> {
+    let writes = matches!(work, Work::Backup(_) | Work::Metadata(_) | Work::Prune(_) | Work::Delete(_));
+    let config = cx.tables.find::<RepositoryConfig>(name);
+    if writes && config.is_some_and(|config| config.recovered_from.is_some()) {
+        let failure =
+            Failure::new(ErrorCode::REPOSITORY_NOT_TAKEN_OVER, format!("repository {name} is read-only"))
+                .cause("it comes from a recovery kit, and the old site may still be using it")
+                .fix(format!("if that site is gone, run: blockctl repository set {name} --take-over"));
+        return Err(failure.into());
+    }
+    Ok(())
 }
 
 /// Describes everything that still needs the repository `name`.

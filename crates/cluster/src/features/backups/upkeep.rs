@@ -45,7 +45,7 @@ fn start_upkeep(cx: &BackupContext, slot: &Slot) -> Run {
     };
     // The first slot is delayed rather than skipped, or the locks could go without a renewal for two days.
     let is_first_day = cx.now_ms.abs_diff(row.created_ms) < DAY;
-    if is_first_day || !config.connected {
+    if is_first_day || !config.connected || config.is_read_only() {
         return Run::Wait { retry: Span::millis(MINUTE), reason: None };
     }
     let works = [

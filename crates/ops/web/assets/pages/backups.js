@@ -10,6 +10,7 @@ import {
   releaseFromBackups,
   removeRepository,
   restoreBackup,
+  takeOverRepository,
   testRepository,
 } from '../tasks/backups.js';
 import { cancelJob } from '../tasks/jobs.js';
@@ -184,7 +185,8 @@ const DELETED = [
 ];
 
 /** @param {Api.Repository} repository */
-function upkeep({ damaged, metadata_failure: failure, metadata_ms: metadata, node_failures: nodes }) {
+function upkeep(repository) {
+  const { damaged, metadata_failure: failure, metadata_ms: metadata, node_failures: nodes } = repository;
   if (nodes.length > 0)
     return h(
       'span',
@@ -194,6 +196,7 @@ function upkeep({ damaged, metadata_failure: failure, metadata_ms: metadata, nod
     );
   if (damaged.length > 0) return [badge('damaged'), h('small', format.count(damaged.length, 'backup'))];
   if (failure) return h('span', { title: failure }, badge('failed'), h('small', 'Metadata backup'));
+  if (repository.awaits_take_over) return ['Read-only', h('small', 'From a recovery kit')];
   return metadata ? ['Metadata saved', h('small', time(metadata))] : none();
 }
 
@@ -207,6 +210,7 @@ const REPOSITORIES = [
   },
   { title: 'State', cell: upkeep },
   actionColumn((repository) => [
+    repository.awaits_take_over && adminAction('Take over', () => takeOverRepository(repository.name), 'small'),
     adminAction('Test', () => testRepository(repository.name), 'small'),
     adminAction('Edit', () => editRepository(repository.name), 'small'),
     adminAction('Remove', () => removeRepository(repository), 'small danger'),

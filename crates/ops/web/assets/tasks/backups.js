@@ -199,6 +199,22 @@ export const editRepository = task(async (name) => {
 });
 
 /** @type {Task<[name: string]>} */
+export const takeOverRepository = task((name) => ({
+  title: `Take over repository ${name}`,
+  text: 'Do this only if the site that saved the recovery kit is gone for good. Restores work without it.',
+  fields: effects(
+    'This cluster can add and delete backups.',
+    'The old site can no longer back up the volumes that it has in the repository.',
+  ),
+  confirm: name,
+  submit: 'Take over',
+  async run(_, show) {
+    await finish(await request('PATCH', '/repositories/{name}', { name, take_over: true }), show);
+    return `Took over repository ${name}`;
+  },
+}));
+
+/** @type {Task<[name: string]>} */
 export const testRepository = task((name) => ({
   title: `Test repository ${name}`,
   text: 'A node opens the repository and lists its backups.',

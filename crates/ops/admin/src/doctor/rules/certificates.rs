@@ -21,6 +21,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     check_users(evidence, report);
     check_tokens(evidence, report);
     check_metadata_key(evidence, report);
+    check_taken_over(evidence, report);
     check_https(evidence, report);
     if evidence.is_status && is_leader_far_ahead(evidence) {
         // These were judged by a wrong date, which `CLOCK_SKEW` reports.
@@ -198,6 +199,19 @@ fn check_https(evidence: &Evidence, report: &mut Report) {
             .remedy("install a new one")
             .next("blockctl dashboard set --certificate fullchain.pem --key privkey.pem")
     }));
+}
+
+fn check_taken_over(evidence: &Evidence, report: &mut Report) {
+    for repository in evidence.repositories.repositories.iter().filter(|listed| listed.awaits_take_over) {
+        let name = &repository.name;
+        let summary = format!("Repository {name} is read-only, so it gets no new backups");
+        let finding = Finding::new(Area::Certificates, health_codes::BACKUP_READ_ONLY, summary)
+            .cause("it comes from a recovery kit, and the old site may still be using it")
+            .about(Rank::Advice, Scope::Repository(name.clone()))
+            .remedy("take it over if that site is gone for good")
+            .next(format!("blockctl repository set {name} --take-over"));
+        report.findings.push(finding);
+    }
 }
 
 fn check_metadata_key(evidence: &Evidence, report: &mut Report) {
