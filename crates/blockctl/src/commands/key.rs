@@ -93,7 +93,7 @@ impl Command {
 pub fn export_reminder(volume: &v1::Volume) -> String {
     text_if(
         !volume.key.is_empty(),
-        "\nIt is encrypted with a new key. To be able to recover it, run: blockctl key export FILE",
+        "\nIt is encrypted with a new key. If the cluster has no backup repository, run: blockctl key export FILE",
     )
 }
 

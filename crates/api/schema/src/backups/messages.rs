@@ -71,6 +71,15 @@ impl RepositoryConfig {
     }
 }
 
+impl crate::rows::RepositoryStatus {
+    /// Returns the value of `metadata_keys` for a backup of the metadata that contains `keys`.
+    #[must_use]
+    pub fn digest_of(keys: &[v1::DataKey]) -> String {
+        let lines = Vec::from_iter(keys.iter().map(|key| format!("{} {}\n", key.id, key.wrapping_key)));
+        format!("{:016x}", proto::checksum::xxh3(0, lines.concat().as_bytes()))
+    }
+}
+
 impl CatalogEntry {
     /// Returns the backup in the API. `damaged` lists the damaged backups of its repository.
     #[must_use]

@@ -20,8 +20,7 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     let daemon = &*job.daemon;
     // This is read before the metadata, so a key that is created in between causes another backup.
     let keys = daemon.control.call(v1::ListKeysRequest {}, Rpc::list_keys).await?.keys;
-    let keys = Vec::from_iter(keys.iter().map(|key| format!("{} {}\n", key.id, key.wrapping_key))).concat();
-    let keys = format!("{:016x}", proto::checksum::xxh3(0, keys.as_bytes()));
+    let keys = RepositoryStatus::digest_of(&keys);
     let status =
         backup_rows::get::<RepositoryStatus>(&daemon.control, repository).await?.map(|status| status.value);
     if only_new_keys

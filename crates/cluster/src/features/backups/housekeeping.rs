@@ -1,10 +1,10 @@
-//! Removes outdated rows, and continues the runs that did not fit into one command. Both wait while the leader's clock
-//! differs from those of the nodes.
+//! Removes outdated rows, backs up new keys, and continues the runs that did not fit into one command. All of that
+//! waits while the leader's clock differs from those of the nodes.
 
 use super::context::BackupContext;
 use super::plan::Plan;
-use super::policies;
 use super::schedules::PLAN_INTERVAL;
+use super::{policies, upkeep};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::state::MetaState;
@@ -57,6 +57,7 @@ impl Housekeeping {
             .then(|| clean_up(cx))
             .filter(|plan| plan.writes() > 0)
             .into_iter()
+            .chain(is_cleanup_due.then(|| upkeep::back_up_new_keys(cx)).flatten())
             .chain(tables.named().filter_map(|(name, run)| policies::continue_run(cx, name, run)))
             // A plan that is refused is made again at the next check.
             .find_map(|plan| plan.into_valid_change().ok());

@@ -1,17 +1,21 @@
 //! The daily upkeep of a repository. It backs up the metadata, removes the data that deleted backups have left, and
-//! renews the locks.
+//! renews the locks. New keys of volumes do not wait for it.
 
 use super::Leader;
 use super::context::BackupContext;
 use super::plan::Plan;
 use crate::core::schedules::action::{Action, Run, Slot};
+use crate::features::keys;
 use crate::registry::Context;
 use proto::Span;
 use proto::checksum::xxh3;
 use schedule::Schedule;
-use schedule::calendar::{DAY, MINUTE};
+use schedule::calendar::{DAY, HOUR, MINUTE};
 use schema::rows::task_work::Work;
-use schema::rows::{MetadataWork, PruneWork, RepositoryConfig, ScheduleRow, StartUpkeep};
+use schema::rows::{MetadataWork, PruneWork, RepositoryConfig, RepositoryStatus, ScheduleRow, StartUpkeep};
+
+/// The least time between two backups of the metadata for new keys, because volumes are often created in bursts.
+const NEW_KEYS_INTERVAL_MS: u64 = 5 * MINUTE;
 
 /// Returns the schedule for a repository that is being added.
 pub fn new_schedule(cx: &BackupContext, repository: &str) -> ScheduleRow {
@@ -53,4 +57,29 @@ fn start_upkeep(cx: &BackupContext, slot: &Slot) -> Run {
         Work::Prune(PruneWork { repository: name.clone(), ..PruneWork::default() }),
     ];
     Plan::new(cx).start_unless_pending(works).claim(slot).into_run()
+}
+
+/// Backs up the metadata to each repository that lacks the current keys of the volumes. A recovery kit has only the
+/// keys that unwrap them.
+pub(super) fn back_up_new_keys<'a>(cx: &'a BackupContext) -> Option<Plan<'a>> {
+    if keys::wrapped_keys(cx.state).is_empty() {
+        return None;
+    }
+    let digest = RepositoryStatus::digest_of(&keys::key_views(cx.state));
+    let mut works = Vec::new();
+    for (name, config) in cx.tables.named::<RepositoryConfig>() {
+        let status: RepositoryStatus = cx.tables.value(name).unwrap_or_default();
+        if !config.connected || config.is_read_only() || status.metadata_keys == digest {
+            continue;
+        }
+        let is_due = match status.metadata_failure {
+            Some(failure) => cx.now_ms.abs_diff(failure.time_ms) >= HOUR,
+            None => cx.now_ms.abs_diff(status.metadata_ms) >= NEW_KEYS_INTERVAL_MS,
+        };
+        let work = Work::Metadata(MetadataWork { repository: name.into(), only_new_keys: true });
+        if is_due && cx.backups().pending_tasks().all(|task| task.work != work) {
+            works.push(work);
+        }
+    }
+    (!works.is_empty()).then(|| Plan::new(cx).start(works))
 }
