@@ -222,6 +222,14 @@ health_codes! {
     /// an export or a backup of the metadata, their data is lost.
     KEY_MISSING "An encrypted volume lacks its key"
 
+    /// The keys of the backups and of encrypted volumes would be lost with the cluster. Run `blockctl kit save FILE`,
+    /// and keep the file and its passphrase at another site.
+    KIT_NOT_SAVED "No recovery kit has been saved"
+
+    /// A repository was added or changed, or a new wrapping key is in use. Run `blockctl kit save FILE` again. New
+    /// volumes do not outdate a kit.
+    KIT_OUTDATED "The recovery kit is outdated"
+
     /// Messages between two nodes arrive damaged although they pass TCP's checksum. blockd rejects them and connects
     /// again, so guests wait but get no wrong data. If several links are affected, the message begins with the node that
     /// they share. Check its network card, the card's offloads, its memory and its switch port.
@@ -251,10 +259,6 @@ health_codes! {
     /// If the nodes are far apart on purpose, put them into different zones.
     /// A link is also slow if it needs over a second for a test of 256 KiB, for example because of a rate limit.
     LINK_SLOW "Slow network between two nodes"
-
-    /// The backups of the metadata in a repository have their own key, which is lost with the metads. Run
-    /// `blockctl key export --metadata FILE`, and keep the file outside the cluster.
-    METADATA_KEY_NOT_EXPORTED "The metadata key exists only in the cluster"
 
     /// The metad is missing much of the Raft log. It catches up automatically. Until then, it does not
     /// count as able to take over from the leader.

@@ -369,6 +369,10 @@ error_codes! {
     /// If that site is gone for good, run `blockctl repository set NAME --take-over`.
     REPOSITORY_NOT_TAKEN_OVER = 2805, STATE, "Repository is read-only after a recovery"
 
+    /// The passphrase is wrong, or the file is damaged, is no recovery kit, or comes from a newer release. A forgotten
+    /// passphrase cannot be recovered. While the cluster exists, save a new kit with `blockctl kit save FILE`.
+    UNUSABLE_KIT = 2806, USAGE, "Recovery kit cannot be opened"
+
     /// Another client or a daemon changed the same setting, job or publication at the same moment. Nothing was changed.
     /// Repeat the command.
     RECORD_CHANGED = 2810, CONFLICT, "Conflicting change"
@@ -390,7 +394,7 @@ error_codes! {
     UNUSABLE_REPOSITORY = 2821, NOT_FOUND, "No usable repository at this location"
 
     /// The key or passphrase is not the one with which the repository was created. On a cluster that still uses the
-    /// repository, `blockctl repository show --print-key NAME` prints it. Without the key, no backup can be read.
+    /// repository, `blockctl repository show --print-key NAME` prints it. The recovery kit has it too.
     WRONG_REPOSITORY_KEY = 2822, PERMISSION, "Wrong repository key"
 
     /// The S3 server or the directory is unreachable or full, or refuses the credentials. Jobs wait while it is

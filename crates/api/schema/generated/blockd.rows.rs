@@ -427,9 +427,6 @@ pub struct MetadataKey {
     /// The key, as it is written in a key file.
     #[prost(string, required, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// Whether an administrator has stored it outside the cluster.
-    #[prost(bool, required, tag = "2")]
-    pub exported: bool,
 }
 impl ::prost::Name for MetadataKey {
     const NAME: &'static str = "MetadataKey";
@@ -439,6 +436,30 @@ impl ::prost::Name for MetadataKey {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.MetadataKey".into()
+    }
+}
+/// The recovery kit that was saved last. The row's name is empty.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct SavedKit {
+    /// When it was saved, in Unix milliseconds.
+    #[prost(uint64, required, tag = "1")]
+    pub saved_ms: u64,
+    /// Its `KitContents.parts`.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub parts: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+impl ::prost::Name for SavedKit {
+    const NAME: &'static str = "SavedKit";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.SavedKit".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.SavedKit".into()
     }
 }
 /// The action of the schedule that backs up the metadata to the repository with the same name, and prunes it.
@@ -2748,6 +2769,7 @@ impl Owner {
 redacted!(RepositorySecret);
 redacted!(ProposedAccess);
 redacted!(MetadataKey);
+redacted!(SavedKit);
 redacted!(ReadCacheSecret);
 redacted!(Account);
 redacted!(Invitation);

@@ -10798,9 +10798,9 @@ pub struct Repositories {
     /// The repositories, by name.
     #[prost(message, repeated, tag = "1")]
     pub repositories: ::prost::alloc::vec::Vec<Repository>,
-    /// Whether the key of the backups of the metadata has been exported. Unset while the cluster has no such key.
-    #[prost(bool, optional, tag = "8")]
-    pub metadata_key_exported: ::core::option::Option<bool>,
+    /// The state of the recovery kit that was saved last.
+    #[prost(message, optional, tag = "640")]
+    pub kit: ::core::option::Option<KitStatus>,
 }
 impl ::prost::Name for Repositories {
     const NAME: &'static str = "Repositories";
@@ -10812,22 +10812,197 @@ impl ::prost::Name for Repositories {
         "/blockd.v1.Repositories".into()
     }
 }
-/// The key that encrypts the backups of the cluster's metadata, in addition to the key of their repository.
+/// Whether a recovery kit is current.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-#[prost(skip_debug)]
-pub struct MetadataKey {
-    /// The key, as it is written in a key file.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
+pub struct KitStatus {
+    /// When the cluster's latest kit was saved, if ever.
+    #[prost(uint64, tag = "1")]
+    pub saved_ms: u64,
+    /// The parts that a recovery needs, and that are missing from the kit or have changed, such as `repository nas`.
+    #[prost(string, repeated, tag = "2")]
+    pub lacking: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-impl ::prost::Name for MetadataKey {
-    const NAME: &'static str = "MetadataKey";
+impl ::prost::Name for KitStatus {
+    const NAME: &'static str = "KitStatus";
     const PACKAGE: &'static str = "blockd.v1";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.MetadataKey".into()
+        "blockd.v1.KitStatus".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.MetadataKey".into()
+        "/blockd.v1.KitStatus".into()
+    }
+}
+/// Request of the `SaveKit` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct SaveKitRequest {
+    /// The passphrase that protects the file, with at least 12 characters. The cluster does not store it.
+    #[prost(string, tag = "1")]
+    pub passphrase: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SaveKitRequest {
+    const NAME: &'static str = "SaveKitRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SaveKitRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SaveKitRequest".into()
+    }
+}
+/// Response of the `SaveKit` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct KitFile {
+    /// The contents of the file, in the ASCII armor of age.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// The value to pass to `ConfirmKit`.
+    #[prost(map = "string, string", tag = "2")]
+    pub parts: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+impl ::prost::Name for KitFile {
+    const NAME: &'static str = "KitFile";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KitFile".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KitFile".into()
+    }
+}
+/// Request of the `ConfirmKit` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct ConfirmKitRequest {
+    /// The `parts` that `SaveKit` has returned.
+    #[prost(map = "string, string", tag = "1")]
+    pub parts: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ConfirmKitRequest {
+    const NAME: &'static str = "ConfirmKitRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfirmKitRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfirmKitRequest".into()
+    }
+}
+/// Request of the `CompareKit` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct CompareKitRequest {
+    /// The kit's `parts`.
+    #[prost(map = "string, string", tag = "1")]
+    pub parts: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+impl ::prost::Name for CompareKitRequest {
+    const NAME: &'static str = "CompareKitRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CompareKitRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CompareKitRequest".into()
+    }
+}
+/// Request of the `OpenKit` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct OpenKitRequest {
+    /// The contents of the file.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// Its passphrase.
+    #[prost(string, tag = "2")]
+    pub passphrase: ::prost::alloc::string::String,
+}
+impl ::prost::Name for OpenKitRequest {
+    const NAME: &'static str = "OpenKitRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.OpenKitRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.OpenKitRequest".into()
+    }
+}
+/// The contents of a recovery kit. The file holds this message as JSON, so no field in it may be renamed or removed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct KitContents {
+    /// The id of the cluster, in hexadecimal.
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    /// The name of the cluster.
+    #[prost(string, tag = "2")]
+    pub cluster_name: ::prost::alloc::string::String,
+    /// When the kit was saved.
+    #[prost(uint64, tag = "3")]
+    pub saved_ms: u64,
+    /// The cluster's repositories.
+    #[prost(message, repeated, tag = "4")]
+    pub repositories: ::prost::alloc::vec::Vec<KitRepository>,
+    /// The key of the backups of the metadata. Empty if the cluster has never had a repository.
+    #[prost(string, tag = "5")]
+    pub metadata_key: ::prost::alloc::string::String,
+    /// The names of the wrapping keys, oldest first, including those in Vault.
+    #[prost(string, repeated, tag = "6")]
+    pub wrapping_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The secrets of the wrapping keys that are not in Vault, oldest first.
+    #[prost(string, repeated, tag = "7")]
+    pub wrapping_secrets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A digest of each part by its description, from which the cluster can tell whether the kit is outdated.
+    #[prost(map = "string, string", tag = "8")]
+    pub parts: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+impl ::prost::Name for KitContents {
+    const NAME: &'static str = "KitContents";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KitContents".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KitContents".into()
+    }
+}
+/// A repository in a recovery kit. Its JSON is a valid request of `AddRepository`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KitRepository {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How to open it.
+    #[prost(message, optional, tag = "2")]
+    pub access: ::core::option::Option<RepositoryAccess>,
+    /// For how many milliseconds S3 Object Lock protects each new backup.
+    #[prost(uint64, optional, tag = "3")]
+    pub lock_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for KitRepository {
+    const NAME: &'static str = "KitRepository";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.KitRepository".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.KitRepository".into()
     }
 }
 /// A backup repository, without its key and its credentials.
@@ -11141,7 +11316,7 @@ pub struct RepositoryAccess {
     /// hosts mount. `proxmox://STORAGE` copies the address and the login of an NFS or SMB storage of Proxmox VE.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
-    /// The key or passphrase that encrypts the repository. Keep a copy outside the cluster.
+    /// The key or passphrase that encrypts the repository. The recovery kit keeps a copy.
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
     /// The URL of the S3 server, unless it is Amazon's.
@@ -13502,8 +13677,8 @@ pub enum RepairKind {
     RepairVolume = 10,
     /// Review the automatic deletions, and resume them.
     ReviewDeletions = 11,
-    /// Export the key of the backups of the metadata.
-    ExportMetadataKey = 12,
+    /// Save a recovery kit.
+    SaveKit = 12,
     /// Look at the state of the keys on each metad.
     ShowKeys = 13,
     /// Look at the jobs.
@@ -13528,7 +13703,7 @@ impl RepairKind {
             Self::BackUp => "REPAIR_KIND_BACK_UP",
             Self::RepairVolume => "REPAIR_KIND_REPAIR_VOLUME",
             Self::ReviewDeletions => "REPAIR_KIND_REVIEW_DELETIONS",
-            Self::ExportMetadataKey => "REPAIR_KIND_EXPORT_METADATA_KEY",
+            Self::SaveKit => "REPAIR_KIND_SAVE_KIT",
             Self::ShowKeys => "REPAIR_KIND_SHOW_KEYS",
             Self::ShowJobs => "REPAIR_KIND_SHOW_JOBS",
         }
@@ -13548,7 +13723,7 @@ impl RepairKind {
             "REPAIR_KIND_BACK_UP" => Some(Self::BackUp),
             "REPAIR_KIND_REPAIR_VOLUME" => Some(Self::RepairVolume),
             "REPAIR_KIND_REVIEW_DELETIONS" => Some(Self::ReviewDeletions),
-            "REPAIR_KIND_EXPORT_METADATA_KEY" => Some(Self::ExportMetadataKey),
+            "REPAIR_KIND_SAVE_KIT" => Some(Self::SaveKit),
             "REPAIR_KIND_SHOW_KEYS" => Some(Self::ShowKeys),
             "REPAIR_KIND_SHOW_JOBS" => Some(Self::ShowJobs),
             _ => None,
@@ -14956,7 +15131,12 @@ redacted!(ApplyConfigRequest);
 redacted!(BackupRows);
 redacted!(BackupCommit);
 redacted!(HoldChange);
-redacted!(MetadataKey);
+redacted!(SaveKitRequest);
+redacted!(KitFile);
+redacted!(ConfirmKitRequest);
+redacted!(CompareKitRequest);
+redacted!(OpenKitRequest);
+redacted!(KitContents);
 redacted!(RepositoryAccess);
 redacted!(S3Credentials);
 redacted!(SetRepositoryRequest);

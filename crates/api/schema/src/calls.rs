@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_field_that_is_named_like_a_secret_says_whether_it_is_one() {
-        const WORDS: [&str; 5] = ["password", "secret", "token", "key", "credentials"];
+        const WORDS: [&str; 6] = ["password", "passphrase", "secret", "token", "key", "credentials"];
         let secret = POOL.get_extension_by_name("blockd.v1.secret").unwrap();
         let own = POOL
             .all_messages()
@@ -239,8 +239,9 @@ mod tests {
             ("NodeService/Report", Callers::NODES),
             // The secret is new, and belongs to the caller.
             ("OfferTotp", Callers::VIEWERS),
+            ("OpenKit", Callers::CLUSTER_ADMINS),
             ("ReadSite", metad_hosts),
-            ("ShowMetadataKey", Callers::CLUSTER_ADMINS),
+            ("SaveKit", Callers::CLUSTER_ADMINS),
             ("ShowRepositoryAccess", Callers::CLUSTER_ADMINS),
             ("Token", Callers::CLUSTER_ADMINS),
         ];

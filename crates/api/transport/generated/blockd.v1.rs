@@ -1380,19 +1380,33 @@ pub mod cluster_service_client {
         > {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ShowRepositoryAccess", request.into_request()).await
         }
-        /// Returns the key without which no backup of the metadata can be restored from a repository.
-        pub async fn show_metadata_key(
+        /// Returns a recovery kit. Store the file, and then call `ConfirmKit`.
+        pub async fn save_kit(
             &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::MetadataKey>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ShowMetadataKey", request.into_request()).await
+            request: impl tonic::IntoRequest<super::SaveKitRequest>,
+        ) -> std::result::Result<tonic::Response<super::KitFile>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/SaveKit", request.into_request()).await
         }
-        /// Records that the metadata key is stored outside the cluster, which ends the warning of doctor.
-        pub async fn confirm_metadata_key(
+        /// Records that a recovery kit has been stored, which ends the health warning until the kit is outdated.
+        pub async fn confirm_kit(
             &mut self,
-            request: impl tonic::IntoRequest<super::ActionRequest>,
+            request: impl tonic::IntoRequest<super::ConfirmKitRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ConfirmMetadataKey", request.into_request()).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ConfirmKit", request.into_request()).await
+        }
+        /// Says what a recovery kit lacks by now. It changes nothing.
+        pub async fn compare_kit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompareKitRequest>,
+        ) -> std::result::Result<tonic::Response<super::KitStatus>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/CompareKit", request.into_request()).await
+        }
+        /// Decrypts a recovery kit, for a client that cannot. It changes nothing, and omits the top-level secrets.
+        pub async fn open_kit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OpenKitRequest>,
+        ) -> std::result::Result<tonic::Response<super::KitContents>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/OpenKit", request.into_request()).await
         }
         /// Creates a repository, or adds one that exists. The cluster forgets it again if the job cannot open it.
         pub async fn add_repository(

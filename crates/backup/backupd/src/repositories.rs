@@ -85,7 +85,7 @@ pub(crate) async fn metadata_key(daemon: &Daemon) -> Result<Key> {
         if let Some(stored) = backup_rows::get::<MetadataKey>(&daemon.control, "").await? {
             return Ok(Key::new(&stored.value.key)?);
         }
-        let new = MetadataKey { key: Key::generate().expose().into(), exported: false };
+        let new = MetadataKey { key: Key::generate().expose().into() };
         Commit::new().replace("", 0, &new).try_send(&daemon.control).await?;
     }
 }

@@ -27,7 +27,7 @@ pub fn unseal(key: &Key, blob: &[u8]) -> Result<Bytes, Failure> {
     let sealed = blob.strip_prefix(HEADER.as_bytes()).map(Bytes::copy_from_slice);
     sealed.and_then(|sealed| keys.unseal("metadata", sealed)).ok_or_else(|| {
         Failure::new(ErrorCode::WRONG_REPOSITORY_KEY, "wrong metadata key for this backup")
-            .fix("give --metadata-key-file the file of `blockctl key export --metadata`")
+            .fix("give --kit the recovery kit of the cluster that made the backup")
     })
 }
 

@@ -8,7 +8,7 @@ pub type Group = (&'static str, &'static str);
 /// The commands that `blockctl --help` lists.
 pub const COMMON: &[Group] = &[
     ("Watch the cluster", "status doctor df top events job alert dashboard"),
-    ("Store and protect data", "volume snapshot backup repository"),
+    ("Store and protect data", "volume snapshot backup repository kit"),
     ("Set up and maintain", "cluster node drive proxmox user config"),
     ("Try it out", "demo"),
 ];

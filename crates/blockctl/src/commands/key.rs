@@ -1,6 +1,5 @@
-//! `blockctl key`: manages the keys of encrypted volumes. Only `generate` and `export --metadata` handle secrets.
+//! `blockctl key`: manages the keys of encrypted volumes. Only `generate` handles secrets.
 
-use super::job;
 use crate::prelude::*;
 use key_wrapping::WrappingKeys;
 use proto::keys::DataKeyId;
@@ -45,15 +44,12 @@ pub enum Command {
     },
     /// Write the wrapped data keys to a file, for a recovery after the loss of the metadata.
     ///
+    /// A cluster with a backup repository needs no export, because these keys are backed up with its metadata.
     /// The file is useless without the wrapping key. It lacks the keys of volumes that are created later.
-    #[command(after_help = examples!("key export keys-monday.json", "key export --metadata metadata.key"))]
+    #[command(after_help = examples!("key export keys-monday.json"))]
     Export {
         /// File to create, or - for standard output. It must not exist.
         file: PathBuf,
-        /// Write the key of the backups of the cluster's metadata instead, which is a secret and needs a file. Restoring
-        /// `.metadata` from any repository needs it in addition to the repository's key.
-        #[arg(long)]
-        metadata: bool,
     },
     /// Add the data keys of an export to the cluster.
     ///
@@ -81,8 +77,7 @@ impl Command {
             Command::Status => Ok(status(&fetch(context).await?)),
             Command::List => Ok(list_keys(&fetch(context).await?)),
             Command::Rotate { rewrap_only } => rotate(context, rewrap_only).await,
-            Command::Export { file, metadata: false } => export(context, &file).await,
-            Command::Export { file, metadata: true } => export_metadata_key(context, &file).await,
+            Command::Export { file } => export(context, &file).await,
             Command::Import { file } => import(context, &file).await,
             Command::Erase { id } => erase(context, &id.to_string()).await,
         }
@@ -127,7 +122,7 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
     let name = WrappingKeys::append_generated(&path).map_err(unusable)?;
     let text = format!(
         "Added wrapping key {name} to {file}\n{}\
-         Keep a copy of the file outside the cluster. Without it, encrypted volumes are lost{}",
+         Without this key, encrypted volumes are lost. To keep it safe, run: blockctl kit save FILE{}",
         text_if(!is_shared, "Copy the file to all other hosts with a metad, with mode 600\n"),
         text_if(!is_new, "\nThen apply the key to existing volumes: blockctl key rotate"),
     );
@@ -206,7 +201,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
     let text = if rewrapped > 0 {
         format!(
             "Wrapped {} with {wrapping_key}\nOlder exports and backups still need {}\n\
-             Before you remove an old key, run `blockctl key export FILE` and `blockctl cluster backup FILE` again",
+             Before you remove an old key, run `blockctl kit save FILE`, and back up the metadata again",
             count(rewrapped, "data key"),
             list(&replaced)
         )
@@ -217,21 +212,6 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
         format!("No data key had another wrapping key than {wrapping_key}{hint}")
     };
     Ok(Output::new("key.rotate/1", json::of(&rotated), text))
-}
-
-pub async fn export_metadata_key(context: &Context, file: &Path) -> Result<Output> {
-    if file.as_os_str() == "-" {
-        return Err(Failure::usage("the metadata key is not written to standard output", "name a new file"));
-    }
-    let failed = |error: std::io::Error| Failure::io(file.display(), &error);
-    check_creatable(file).map_err(failed)?;
-    let change = context.change(&format!("export the metadata key to {}", file.display()))?;
-    let key = change.control().call(v1::ListRequest {}, Rpc::show_metadata_key).await?.key;
-    if !context.dry_run {
-        write_new(file, format!("{key}\n").as_bytes()).map_err(failed)?;
-    }
-    let request = v1::ActionRequest { request_id: request_id() };
-    job::run(&change, "repository.export-metadata-key/1", request, Rpc::confirm_metadata_key).await
 }
 
 async fn export(context: &Context, path: &Path) -> Result<Output> {
@@ -252,7 +232,7 @@ async fn export(context: &Context, path: &Path) -> Result<Output> {
         return Ok(preview);
     }
     let text = format!(
-        "Exported {amount} to {file}\nKeep it outside the cluster. A recovery also needs the wrapping key"
+        "Exported {amount} to {file}\nKeep it outside the cluster. A recovery also needs the recovery kit"
     );
     if to_stdout {
         let mut stdout = std::io::stdout();

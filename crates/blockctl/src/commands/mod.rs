@@ -20,6 +20,7 @@ mod explain;
 pub mod help;
 mod job;
 pub mod key;
+mod kit;
 mod load;
 mod monitoring;
 mod node;
@@ -110,6 +111,9 @@ pub enum Command {
     /// Set up, rotate, export and erase the keys of encrypted volumes.
     #[command(subcommand, after_help = examples!("key status"))]
     Key(key::Command),
+    /// Save, verify and import the recovery kit, which has the keys to the backups.
+    #[command(subcommand, after_help = examples!("kit save blockd-kit.age"))]
+    Kit(kit::Command),
     /// Manage the caches for templates on other nodes and for instant restores.
     #[command(subcommand, after_help = examples!("cache show"))]
     Cache(cache::Command),
@@ -205,6 +209,7 @@ impl Command {
             Command::Repository(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
             Command::Class(command) => block_on(command.run(context)),
+            Command::Kit(command) => block_on(command.run(context)),
             Command::Key(command) => block_on(command.run(context)),
             Command::Cache(command) => block_on(command.run(context)),
             Command::Apply(args) => args.run(context),

@@ -15,6 +15,7 @@ pub(super) const SECRET_LEN: usize = 32;
 
 pub(super) struct LocalKey {
     pub name: String,
+    pub secret: Zeroizing<[u8; SECRET_LEN]>,
     key: LessSafeKey,
 }
 
@@ -24,7 +25,11 @@ impl LocalKey {
         let mut secret = Zeroizing::new([0; SECRET_LEN]);
         hex::decode_to_slice(text, &mut *secret).ok()?;
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &*secret).ok()?);
-        Some(LocalKey { name: format!("file:{:016x}", fingerprint(&*secret, "blockd wrapping key")), key })
+        Some(LocalKey {
+            name: format!("file:{:016x}", fingerprint(&*secret, "blockd wrapping key")),
+            secret,
+            key,
+        })
     }
 
     pub fn wrap(&self, key: &DataKey) -> String {

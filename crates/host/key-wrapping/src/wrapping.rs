@@ -148,6 +148,50 @@ impl WrappingKeys {
         Ok(WrappingKeys::load(path)?.current_name())
     }
 
+    /// Adds those of the [`secrets`](Self::secrets) that it lacks to the key file at `path`, which is created if
+    /// necessary. Returns their number. They go first, so an existing file keeps the key that wraps new data keys.
+    ///
+    /// # Errors
+    /// Fails if a secret or an existing file is invalid, or if the file cannot be written. The file is then unchanged.
+    pub fn install(path: &Path, secrets: &[String]) -> Result<usize, Error> {
+        let failed =
+            |error: std::io::Error| Error(format!("cannot write the key file {}: {error}", path.display()));
+        let exists = path.try_exists().map_err(failed)?;
+        let known = if exists { WrappingKeys::load(path)?.names() } else { Vec::new() };
+        let mut entries = Vec::new();
+        for secret in secrets {
+            let key = LocalKey::parse(secret).ok_or_else(|| Error("a wrapping key is malformed".into()))?;
+            if !known.contains(&key.name) {
+                entries.push(format!("\n[[key]]\nsecret = \"{secret}\"\n"));
+            }
+        }
+        if entries.is_empty() {
+            return Ok(0);
+        }
+        let old = if exists { std::fs::read_to_string(path).map_err(failed)? } else { String::new() };
+        let text = [HEADER, entries.concat().as_str(), old.trim_start_matches(HEADER)].concat();
+        // The file may be a link to an encrypted file system, where the secrets must stay.
+        let target = path.canonicalize().or_else(|_| std::path::absolute(path)).map_err(failed)?;
+        let directory = target.parent().unwrap_or(&target);
+        let mut partial = tempfile::NamedTempFile::new_in(directory).map_err(failed)?;
+        partial.write_all(text.as_bytes()).map_err(failed)?;
+        partial.as_file().sync_all().map_err(failed)?;
+        WrappingKeys::load(partial.path())?;
+        let stored = if exists { partial.persist(&target) } else { partial.persist_noclobber(&target) };
+        stored.map_err(|error| failed(error.error))?;
+        File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+        Ok(entries.len())
+    }
+
+    /// Returns the secrets in the file in hexadecimal, oldest first. A key in Vault has none.
+    pub fn secrets(&self) -> Vec<String> {
+        let secret = |provider: &Provider| match provider {
+            Provider::Local(key) => Some(hex::encode(&key.secret[..])),
+            Provider::Vault(_) => None,
+        };
+        self.providers.iter().filter_map(secret).collect()
+    }
+
     fn current(&self) -> &Provider {
         self.providers.last().expect("a key file lists at least one key")
     }
@@ -278,6 +322,26 @@ mod tests {
         assert!(error.ends_with(&format!("lacks the wrapping key {first}")), "{error}");
         std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         assert!(WrappingKeys::append_generated(&path).unwrap_err().0.contains("chmod 600"));
+    }
+
+    #[test]
+    fn installed_keys_unwrap_but_do_not_replace_the_current_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let [lost, empty, used] = ["lost", "empty", "used"].map(|name| dir.path().join(name));
+        WrappingKeys::append_generated(&lost).unwrap();
+        let newest = WrappingKeys::append_generated(&lost).unwrap();
+        let own = WrappingKeys::append_generated(&used).unwrap();
+        let lost = WrappingKeys::load(&lost).unwrap();
+        let keys = [generate()];
+        let wrapped = lost.wrap(&keys).unwrap();
+        for (path, current) in [(empty, newest), (used, own)] {
+            assert_eq!(WrappingKeys::install(&path, &lost.secrets()), Ok(2));
+            assert_eq!(WrappingKeys::install(&path, &lost.secrets()), Ok(0));
+            assert!(WrappingKeys::install(&path, &["\"\nvault = \"".into()]).is_err());
+            let file = WrappingKeys::load(&path).unwrap();
+            assert_eq!(file.current_name(), current);
+            assert_eq!(file.unwrap(&wrapped).unwrap(), keys);
+        }
     }
 
     /// Python's `cryptography` package has produced this wrapped key.

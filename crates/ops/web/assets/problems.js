@@ -4,8 +4,9 @@ import { isAdmin, path } from './api.js';
 import { copyable } from './dialog.js';
 import { h } from './dom.js';
 import * as format from './format.js';
-import { backUp, editRepository, exportMetadataKey, reviewDeletions } from './tasks/backups.js';
+import { backUp, editRepository, reviewDeletions } from './tasks/backups.js';
 import { addDrives, addHost, balance, endMaintenance, growDrive, replaceDrive } from './tasks/hosts.js';
+import { saveKit } from './tasks/kit.js';
 import { verifyVolume } from './tasks/volumes.js';
 import { action, adminAction, icon, withManualLinks } from './widgets.js';
 
@@ -39,7 +40,7 @@ const REPAIRS = {
   'back-up': (repair) => (repair.volume ? action : adminAction)('Back up now', () => backUp(repair), 'small primary'),
   'repair-volume': ({ volume }) => action('Repair the volume', () => verifyVolume(volume, true), 'small primary'),
   'review-deletions': () => fixButton('Review the deletions', reviewDeletions),
-  'export-metadata-key': () => fixButton('Export the key', exportMetadataKey),
+  'save-kit': () => fixButton('Save the kit', saveKit),
   'show-keys': () => isAdmin() && pageButton('Show the keys', 'settings/keys'),
   'show-jobs': () => pageButton('Show the jobs', 'jobs'),
 };

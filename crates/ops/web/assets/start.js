@@ -5,6 +5,7 @@ import { h } from './dom.js';
 import { setAlertTarget } from './settings/alerts.js';
 import { addRepository } from './tasks/backups.js';
 import { addDrives, addHost } from './tasks/hosts.js';
+import { saveKit } from './tasks/kit.js';
 import { scheduleBackups } from './tasks/schedules.js';
 import { createVolume } from './tasks/volumes.js';
 import { action, badge, card } from './widgets.js';
@@ -15,7 +16,7 @@ import { action, badge, card } from './widgets.js';
  * @param {Cluster} cluster
  * @param {Setup} setup
  */
-function steps(cluster, { repositories, policies, targets, nodes }) {
+function steps(cluster, { repositories, kit, policies, targets, nodes }) {
   /**
    * @param {boolean} isDone
    * @param {string} title
@@ -52,6 +53,7 @@ function steps(cluster, { repositories, policies, targets, nodes }) {
           scheduleBackups(),
         )
       : step(false, 'Backups', 'Keep copies on a NAS or an S3 server.', 'Add repository', addRepository),
+    step(kit.saved_ms > 0, 'Recovery kit', 'One file opens the backups if this site is lost.', 'Save the kit', saveKit),
     step(targets.length > 0, 'Alerts', 'Get a message when a drive or a host fails.', 'Set up alerts', () =>
       setAlertTarget(),
     ),

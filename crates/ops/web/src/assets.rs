@@ -54,6 +54,7 @@ const FILES: &[(&str, &[u8])] = files![
     "tasks/guests.js",
     "tasks/hosts.js",
     "tasks/jobs.js",
+    "tasks/kit.js",
     "tasks/recover.js",
     "tasks/rewind.js",
     "tasks/schedules.js",

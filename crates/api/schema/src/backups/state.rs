@@ -157,6 +157,7 @@ backup_tables! {
     repository_secrets: RepositorySecret for OnRequest,
     repository_statuses: RepositoryStatus for Viewers,
     metadata_key: MetadataKey for OnRequest,
+    saved_kit: SavedKit for OnRequest,
     catalogs: Catalog for OnRequest,
     lineages: Lineage for OnRequest,
     policies: BackupPolicy for Viewers,

@@ -35,7 +35,7 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
             Err(error @ repository::Error::AlreadyExists { .. }) => {
                 match Repository::open(&location, &key).await {
                     Err(repository::Error::WrongKey { .. }) => {
-                        return Err(Error::from(error).fix("to use it, give its key with --key-file"));
+                        return Err(Error::from(error).fix("to use it, add --kit or --key-file"));
                     }
                     opened => opened.map(|_| false)?,
                 }
@@ -49,6 +49,11 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
         true => format!("Created repository {name} at {}", config.url),
         false => format!("Added repository {name} at {}, which holds {}", config.url, count(found, "backup")),
     };
+    if config.recovered_from.is_some() {
+        message += &format!(
+            "\nIt is read-only. If the old site is gone, run: blockctl repository set {name} --take-over"
+        );
+    }
     if repo.format() < repository::Format::Patched {
         message += &format!(
             "\nIts format stores 1 MiB for each changed block. Once no cluster with blockd 0.2.0 uses it, run: \

@@ -29,13 +29,13 @@ fn notes(backup: &v1::VolumeBackup) -> String {
 #[command(after_help = examples!(
     "backup list",
     "backup list web --refresh",
-    "backup list --url /mnt/nas/blockd --key-file nas.key",
+    "backup list --kit blockd-kit.age",
 ))]
 pub struct List {
     /// List only the backups of this volume.
     volume: Option<String>,
     /// Have a daemon read the list from the repository first.
-    #[arg(long, conflicts_with = "url")]
+    #[arg(long, conflicts_with_all = ["url", "kit"])]
     refresh: bool,
     #[command(flatten)]
     source: Source,
@@ -46,12 +46,12 @@ impl List {
         if self.refresh {
             self.source.choice.scan(context).await?;
         }
-        let listed = if let Some(url) = &self.source.url {
-            let (mut entries, unreadable) =
-                repository::cluster::entries(&self.source.open(context).await?, None).await?;
+        let listed = if self.source.is_direct() {
+            let (opened, _) = self.source.open(context).await?;
+            let (mut entries, unreadable) = repository::cluster::entries(&opened, None).await?;
             entries.retain(|backup| self.volume.as_ref().is_none_or(|name| backup.is_named(name)));
             v1::Backups {
-                repository: url.clone(),
+                repository: opened.url().into(),
                 backups: entries.iter().map(|backup| backup.to_api(&[])).collect(),
                 omitted: 0,
                 unreadable,

@@ -14,7 +14,7 @@ use schema::rows::Verification;
 #[command(after_help = examples!(
     "backup verify",
     "backup verify web --quick",
-    "backup verify --url /mnt/nas/blockd --key-file nas.key",
+    "backup verify --kit blockd-kit.age",
 ))]
 pub struct Verify {
     /// ID of a backup, or VOLUME for all its backups [default: all backups]
@@ -23,7 +23,7 @@ pub struct Verify {
     #[arg(long)]
     quick: bool,
     /// Return at once, and leave the work to a job.
-    #[arg(long, conflicts_with = "url")]
+    #[arg(long, conflicts_with_all = ["url", "kit"])]
     no_wait: bool,
     #[command(flatten)]
     limit: Limit,
@@ -36,8 +36,9 @@ impl Verify {
         let Verify { backup, quick, .. } = &self;
         let bwlimit = self.limit.bwlimit;
         let action = format!("verify {}", backup.as_deref().unwrap_or("all backups"));
-        if self.source.url.is_some() {
-            let (repository, control) = (self.source.open(context).await?, repository::Control::new(bwlimit));
+        if self.source.is_direct() {
+            let (repository, _) = self.source.open(context).await?;
+            let control = repository::Control::new(bwlimit);
             if let Some(output) = context.preview(&action) {
                 return Ok(output);
             }

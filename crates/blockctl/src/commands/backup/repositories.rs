@@ -15,7 +15,7 @@ pub enum Command {
     Show {
         /// Name of the repository.
         name: String,
-        /// Print only the repository's key. Anyone who has it and can reach the repository can read all its backups.
+        /// Print only the repository's key, for a standby site. It opens all backups of volumes in this repository.
         #[arg(long)]
         print_key: bool,
     },
@@ -61,8 +61,9 @@ impl Command {
             }
             Command::Remove { name } => {
                 fetch(&context.control()?, &name).await?;
-                let action =
-                    format!("forget repository {name} and its key, without which its backups cannot be read");
+                let action = format!(
+                    "forget repository {name} and its key, so that its backups need a recovery kit from before now"
+                );
                 let change = context.destructive_change(&action, &name)?;
                 let request = v1::NameRequest { name, request_id: request_id() };
                 job::run(&change, "repository.remove/1", request, Rpc::remove_repository).await
@@ -73,8 +74,8 @@ impl Command {
 
 /// Create a backup repository, or add one that exists.
 ///
-/// Without a key, the command creates the repository and prints its new key. Keep that key outside the cluster,
-/// because no backup can be read without it. With a key, the command adds an existing repository.
+/// Without a key, the command creates the repository. Run `kit save` afterwards, because its new key would otherwise be
+/// lost with the cluster. With a key or a recovery kit, the command adds an existing repository.
 ///
 /// Every host mounts an NFS or SMB share by itself, and the repository is the folder `blockd` in it. A storage of
 /// Proxmox VE stands for its share. If you give a path instead, all hosts must have the same file system mounted there.
@@ -107,7 +108,15 @@ pub struct Add {
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
         let Add { name, url, bwlimit, .. } = self;
-        let mut access = self.access.load(&url)?;
+        let mut lock_ms = self.lock.map(admin::values::millis);
+        let mut access = match self.access.read_kit()? {
+            Some(kit) => {
+                let entry = self.access.load_from(&kit, Some(name.as_str()), Some(url.as_str()))?;
+                lock_ms = lock_ms.or(entry.lock_ms);
+                entry.access.unwrap_or_default()
+            }
+            None => self.access.load(&url)?,
+        };
         let change = context.change(&format!("add repository {name} at {url}"))?;
         let new_key = access.key.is_empty().then(|| repository::Key::generate().expose().to_owned());
         access.key = new_key.clone().unwrap_or(access.key);
@@ -115,14 +124,13 @@ impl Add {
             name: name.clone(),
             access: Some(access),
             create: new_key.is_some() || self.create,
-            lock_ms: self.lock.map(admin::values::millis),
+            lock_ms,
             bwlimit,
             request_id: request_id(),
         };
         let Output { json, mut text, .. } = job::run(&change, "", request, Rpc::add_repository).await?;
-        if let Some(key) = &new_key {
-            text += &format!("\nIts key is:\n\n    {key}\n\n");
-            text += "Store the key outside this cluster now. If the cluster is lost, no backup can be read without it.";
+        if new_key.is_some() {
+            text += "\nOnly this cluster has its key. To keep it safe, run: blockctl kit save FILE";
         }
         // The job replaces the name of a Proxmox VE storage by the address of its share.
         let url = json.get("url").and_then(|stored| stored.as_str()).unwrap_or(&url);

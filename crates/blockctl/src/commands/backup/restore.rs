@@ -13,29 +13,26 @@ use transfer::check_creatable;
 /// The volume gets the properties and labels of the original as far as this cluster allows, and is encrypted if the
 /// original was. Nothing can attach it until it is complete. If the restore fails or is cancelled, it is deleted.
 ///
-/// A file is a sparse raw image and is not encrypted. This host reads the repository for it, and with `--url` needs no
-/// cluster. Restoring `.metadata` to a file gives the input for `recovery restore-metadata`.
+/// A file is a sparse raw image and is not encrypted. This host reads the repository for it, and with `--kit` or
+/// `--url` needs no cluster. Restoring `.metadata` needs the kit, and gives the input for `recovery restore-metadata`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "backup restore web --as web-restored",
     "backup restore 3fa9c1-5d0e7b2a91c4f688 --as web --size 40GiB --set copies=2",
     "backup restore pvc-0d1f --as orders --kubernetes k8s",
-    "backup restore web --to-file web.raw --url /mnt/nas/blockd --key-file nas.key",
-    "backup restore .metadata --to-file meta.bak --metadata-key-file metadata.key",
+    "backup restore web --to-file web.raw --kit blockd-kit.age",
+    "backup restore .metadata --to-file meta.bak --kit blockd-kit.age",
 ))]
 #[command(group(clap::ArgGroup::new("outcome").args(["kubernetes", "no_wait"])))]
 pub struct Restore {
     /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
     backup: String,
     /// Name of the new volume.
-    #[arg(long = "as", value_name = "VOLUME", required_unless_present = "to_file", conflicts_with_all = ["to_file", "url"])]
+    #[arg(long = "as", value_name = "VOLUME", required_unless_present = "to_file", conflicts_with_all = ["to_file", "url", "kit"])]
     volume: Option<String>,
     /// File to create instead of a volume. It must not exist.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["size", "set", "no_wait", "kubernetes"])]
     to_file: Option<PathBuf>,
-    /// File from `key export --metadata`, for `.metadata` [default without --url: the cluster's key]
-    #[arg(long, value_name = "FILE", conflicts_with = "volume")]
-    metadata_key_file: Option<PathBuf>,
     /// Size of the new volume, which may be larger than the backup [default: that of the backup]
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
@@ -79,22 +76,10 @@ impl Restore {
         self.claim.finish(context, |listed| listed.name == volume, output).await
     }
 
-    async fn metadata_key(&self, context: &Context) -> Result<repository::Key> {
-        let text = match (&self.metadata_key_file, &self.source.url) {
-            (Some(file), _) => access::read(file)?,
-            (None, None) => context.control()?.call(v1::ListRequest {}, Rpc::show_metadata_key).await?.key,
-            (None, Some(_)) => {
-                let fix = "add --metadata-key-file with the file of `blockctl key export --metadata`";
-                return Err(Failure::usage("this backup of the metadata has its own key", fix));
-            }
-        };
-        Ok(repository::Key::new(&text)?)
-    }
-
     async fn write_file(&self, context: &Context, path: &Path) -> Result<Output> {
         let file = path.display();
         check_creatable(path).map_err(|error| Failure::io(&file, &error))?;
-        let repository = self.source.open(context).await?;
+        let (repository, kit) = self.source.open(context).await?;
         let mut backup =
             repository::cluster::entry(&repository::cluster::find(&repository, &self.backup).await?, false);
         let what = format!("backup {} of {} from {}", backup.id, backup.volume, format_date(backup.taken_ms));
@@ -103,8 +88,11 @@ impl Restore {
         }
         let control = repository::Control::new(self.limit.bwlimit);
         if backup.is_metadata {
+            let Some(kit) = kit else {
+                return Err(Failure::usage("only the recovery kit opens the metadata", "add --kit FILE"));
+            };
             let sealed = repository.read_blob(&backup.id).await?;
-            let blob = repository::metadata::unseal(&self.metadata_key(context).await?, &sealed)?;
+            let blob = repository::metadata::unseal(&repository::Key::new(&kit.metadata_key)?, &sealed)?;
             crate::commands::key::write_new(path, &blob).map_err(|error| Failure::io(&file, &error))?;
             backup.size = blob.len() as u64;
         } else {

@@ -2,7 +2,7 @@
 //!
 //! The handlers see the earlier changes of their dry run, because a policy may name a repository that the run adds.
 
-use super::{Leader, coverage, daemons, jobs, policies, repositories, results, review};
+use super::{Leader, coverage, daemons, jobs, kit, policies, repositories, results, review};
 use crate::registry::Registry;
 use schema::rpc;
 
@@ -39,12 +39,13 @@ pub(crate) use {register_plan, register_read};
 pub(super) fn register(registry: &mut Registry<Leader>) {
     register_read!(registry, rpc::ListRepositories, repositories::list_repositories);
     register_read!(registry, rpc::ShowRepositoryAccess, repositories::show_repository_access);
-    register_read!(registry, rpc::ShowMetadataKey, repositories::show_metadata_key);
     register_plan!(registry, rpc::AddRepository, repositories::add_repository);
     register_plan!(registry, rpc::SetRepository, repositories::set_repository);
     register_plan!(registry, rpc::RemoveRepository, repositories::remove_repository);
     register_plan!(registry, rpc::ScanRepository, repositories::scan_repository);
-    register_plan!(registry, rpc::ConfirmMetadataKey, repositories::confirm_metadata_key);
+
+    register_read!(registry, rpc::CompareKit, kit::compare_kit);
+    register_plan!(registry, rpc::ConfirmKit, kit::confirm_kit);
 
     register_read!(registry, rpc::ListBackups, results::list_backups);
     register_read!(registry, rpc::ListLatestBackups, results::list_latest_backups);

@@ -24,6 +24,7 @@ mod coverage;
 mod daemons;
 mod housekeeping;
 pub(super) mod jobs;
+pub mod kit;
 pub(super) mod order;
 pub(super) mod plan;
 mod policies;

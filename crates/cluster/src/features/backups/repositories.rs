@@ -2,7 +2,7 @@
 
 use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
-use super::upkeep;
+use super::{kit, upkeep};
 use crate::core::calls::call::Result;
 use errors::{ErrorCode, Failure, exit};
 use schema::backups::share::{SMB_SCHEME, Share};
@@ -10,8 +10,8 @@ use schema::backups::state::{BackupState, Task};
 use schema::backups::volume_record_name;
 use schema::rows::task_work::Work;
 use schema::rows::{
-    BackupPolicy, Catalog, ColdVolume, ConnectWork, MetadataKey, Need, ProposedAccess, RepositoryConfig,
-    RepositorySecret, RepositoryStatus, ScanWork, Standby, StandbySource, StartUpkeep, TierConfig,
+    BackupPolicy, Catalog, ColdVolume, ConnectWork, Need, ProposedAccess, RepositoryConfig, RepositorySecret,
+    RepositoryStatus, ScanWork, Standby, StandbySource, StartUpkeep, TierConfig,
 };
 use schema::tiers::Tier;
 use schema::v1::{self, EventKind};
@@ -46,7 +46,7 @@ pub fn list_repositories(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::R
     };
     Ok(v1::Repositories {
         repositories: cx.tables.named().map(describe).collect(),
-        metadata_key_exported: cx.tables.find::<MetadataKey>("").map(|key| key.exported),
+        kit: Some(kit::status(cx.state)),
     })
 }
 
@@ -63,9 +63,14 @@ pub fn show_repository_access(
     cx: &BackupContext,
     request: v1::ShowRepositoryAccessRequest,
 ) -> Result<v1::RepositoryAccess> {
-    let (config, RepositorySecret { key, access_key_id, secret_access_key, .. }) =
-        load(cx, request.repository.as_deref())?;
-    Ok(v1::RepositoryAccess {
+    let (config, secret) = load(cx, request.repository.as_deref())?;
+    Ok(access_of(config, secret))
+}
+
+/// Returns everything that is needed to open a repository. A recovery kit stores exactly this.
+pub(super) fn access_of(config: RepositoryConfig, secret: RepositorySecret) -> v1::RepositoryAccess {
+    let RepositorySecret { key, access_key_id, secret_access_key, .. } = secret;
+    v1::RepositoryAccess {
         url: config.url,
         key,
         s3_endpoint: config.endpoint,
@@ -76,7 +81,7 @@ pub fn show_repository_access(
         recovered_from: config.recovered_from,
         credentials: (!access_key_id.is_empty())
             .then_some(v1::S3Credentials { access_key_id, secret_access_key }),
-    })
+    }
 }
 
 pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryRequest) -> Result<Plan<'a>> {
@@ -243,24 +248,4 @@ pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) ->
 
 pub fn scan_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
     Ok(Plan::new(cx).start([Work::Scan(ScanWork { repository: cx.repository(Some(&request.name))? })]))
-}
-
-fn metadata_key(cx: &BackupContext) -> Result<MetadataKey> {
-    let missing = || {
-        Failure::new(ErrorCode::NOT_FOUND, "the cluster has no metadata key yet")
-            .cause("it gets one with its first repository")
-            .fix("add a repository: blockctl repository add NAME URL")
-    };
-    Ok(cx.tables.value::<MetadataKey>("").ok_or_else(missing)?)
-}
-
-pub fn show_metadata_key(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::MetadataKey> {
-    Ok(v1::MetadataKey { key: metadata_key(cx)?.key })
-}
-
-pub fn confirm_metadata_key<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Plan<'a>> {
-    let message = "Exported the metadata key, which must be kept outside the cluster";
-    Ok(Plan::new(cx)
-        .put("", &MetadataKey { exported: true, ..metadata_key(cx)? })
-        .report(EventKind::RepositoryChanged, message.into()))
 }

@@ -159,7 +159,7 @@ impl Origin {
             // These calls change nothing, but return keys.
             None if matches!(
                 &*self.caller.entry.action,
-                "Backup" | "ExportKeys" | "ShowMetadataKey" | "ShowRepositoryAccess"
+                "Backup" | "ExportKeys" | "OpenKit" | "SaveKit" | "ShowRepositoryAccess"
             ) =>
             {
                 (schema::audit::OK.into(), String::new())

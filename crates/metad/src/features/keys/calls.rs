@@ -1,6 +1,6 @@
 //! The calls that wrap or unwrap data keys. `keys.proto` documents those of administrators.
 
-use super::{check, samples, survey};
+use super::{check, kit, samples, survey};
 use crate::access::refuse;
 use crate::driver::shutting_down;
 use crate::rpc::dry_run;
@@ -27,6 +27,8 @@ pub fn register(routes: &mut Routes) {
     routes.unary(rpc::ExportKeys, export);
     routes.unary(rpc::ImportKeys, import);
     routes.unary(rpc::EraseKey, erase);
+    routes.unary(rpc::SaveKit, kit::save);
+    routes.unary(rpc::OpenKit, kit::open);
 }
 
 fn unavailable(cause: &str) -> Status {

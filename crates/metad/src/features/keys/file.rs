@@ -41,6 +41,14 @@ impl KeyFile {
         result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
     }
 
+    /// Returns the names and the secrets of the keys. A cluster without encrypted volumes need not have any.
+    pub(crate) async fn names_and_secrets(&self) -> Result<(Vec<String>, Vec<String>), String> {
+        if !self.path.exists() {
+            return Ok(Default::default());
+        }
+        self.with(|file| Ok((file.names(), file.secrets()))).await
+    }
+
     pub(crate) fn record(&self, failure: Option<&String>) {
         let mut findings = self.findings();
         let since = findings.failure.as_ref().map(|(_, since)| *since);

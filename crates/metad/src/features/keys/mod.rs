@@ -5,6 +5,7 @@
 
 mod calls;
 pub mod file;
+mod kit;
 
 pub use calls::{new_keys, register, unlock};
 

@@ -49,7 +49,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (CLUSTER_VIEWERS, "ListBackupPolicies ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
     (CLUSTER_VIEWERS, "PlanLifecycle ShowCache"),
     (ADMINS, "SetAlertTarget ListAlertTargets TestAlertTarget RemoveAlertTarget"),
-    (ADMINS, "ShowMetadataKey ConfirmMetadataKey"),
+    (ADMINS, "SaveKit ConfirmKit CompareKit OpenKit"),
     (ADMINS, "ShowRepositoryAccess AddRepository SetRepository RemoveRepository ScanRepository"),
     (ADMINS, "StartDrill VerifyBackups PruneBackups DeleteBackups SetBackupPolicy"),
     (ADMINS, "DeleteBackupPolicy RunBackupPolicy AddStandbys SyncStandbys PromoteStandbys"),

@@ -81,7 +81,7 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
     }
 
     evidence.repositories =
-        or_gap(repositories, "The metadata key was not checked", gaps).unwrap_or_default();
+        or_gap(repositories, "The recovery kit was not checked", gaps).unwrap_or_default();
     // The state must be no older than the tests. Otherwise a node that has just died would look like a broken link.
     if let Some(sample) = or_gap(sample(control).await, "The state was not read again after the tests", gaps)
     {

@@ -14,6 +14,7 @@ import {
   testRepository,
 } from '../tasks/backups.js';
 import { cancelJob } from '../tasks/jobs.js';
+import { importKit, saveKit } from '../tasks/kit.js';
 import { scheduleBackups } from '../tasks/schedules.js';
 import {
   action,
@@ -320,6 +321,7 @@ export function open({ reload }) {
         { title: 'Backups' },
         searchBox('Search volumes', '', onsearch),
         !isEmpty && adminAction('Schedule backups', () => scheduleBackups(), 'primary'),
+        isEmpty ? adminAction('Recover from a kit', importKit) : adminAction('Save the kit', saveKit),
         adminAction('Add repository', addRepository, isEmpty ? 'primary' : ''),
       ),
       isEmpty && h('section.card', empty('backups', ...advice)),

@@ -4,12 +4,13 @@ import { dryRun, getAll, now, onRevision, request } from '../api.js';
 import { download, fileText, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { exportMetadataKey, showRepositoryKey } from '../tasks/backups.js';
+import { showRepositoryKey } from '../tasks/backups.js';
+import { importKit, saveKit } from '../tasks/kit.js';
 import { action, actionColumn, badge, card, effects, empty, listCard, muted, table } from '../widgets.js';
 
 const exportKeys = task(() => ({
   title: 'Export the data keys',
-  text: 'The keys in the file are wrapped. Store it outside the cluster and apart from the wrapping key, and export again after each new encrypted volume.',
+  text: 'Only a cluster without a backup repository needs this file, after each new encrypted volume. The recovery kit unwraps its keys.',
   submit: 'Download',
   async run() {
     const { text, keys } = await request('POST', '/keys/export');
@@ -34,7 +35,7 @@ const rotateKeys = task(() => ({
   fields: effects(
     'All data keys are wrapped with the newest wrapping key. A key service first creates a new version of its key.',
     'No data is rewritten, and guests keep running.',
-    'Earlier exports and backups of the metadata still need the old wrapping key. Export the keys again afterwards.',
+    'Earlier exports and backups of the metadata still need the old wrapping key. Save the recovery kit again afterwards.',
   ),
   submit: 'Rotate',
   async run() {
@@ -92,15 +93,25 @@ const howToStart = () =>
     ' checks the copies.',
   ]);
 
+/** @param {Api.KitStatus} kit */
+function kitState({ saved_ms: saved, lacking }) {
+  if (!saved) return 'None has been saved yet.';
+  const state = lacking.length ? `outdated for ${lacking.join(', ')}` : 'up to date';
+  return `The kit of ${format.timestamp(saved)} is ${state}.`;
+}
+
 /** @param {Api.Keys & Api.Repositories} data */
-function view({ keys, metads, repositories, metadata_key_exported: isExported }) {
+function view({ keys, metads, repositories, kit }) {
   const controls = [
     keys.length > 0 && [action('Export', exportKeys), action('Rotate', rotateKeys)],
     action('Import', importKeys),
   ];
-  const metadataKey =
-    isExported !== null && action('Export the metadata key', exportMetadataKey, isExported ? '' : 'primary');
-  const backup = listCard('Keys of backups', metadataKey, REPOSITORIES, repositories, 'The cluster has no repository.');
+  const backup = card(
+    'Recovery kit',
+    [action('Save the kit', saveKit, kit.lacking.length ? 'primary' : ''), action('Recover from a kit', importKit)],
+    h('p.note', 'One file with the addresses and keys that you need if this site is lost. ', kitState(kit)),
+    repositories.length > 0 && table(REPOSITORIES, repositories, ({ name }) => name),
+  );
   // Every metad reports its missing key file as an error, although only encrypted volumes need that file.
   if (!keys.length && metads.every((metad) => !metad.wrapping_keys.length))
     return [backup, card('Keys of volumes', controls, howToStart())];
@@ -111,7 +122,7 @@ function view({ keys, metads, repositories, metadata_key_exported: isExported })
       null,
       h(
         'p.note',
-        'A wrapping key protects the data keys, so it never passes through the cluster. To add one, run ',
+        'A wrapping key protects the data keys, and leaves the hosts only in the recovery kit. To add one, run ',
         h('code', 'blockctl key generate'),
         ' on a host, and copy its key file to the others.',
       ),

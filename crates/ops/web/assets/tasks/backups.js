@@ -22,7 +22,7 @@ import { volumeNameField } from './volumes.js';
 
 const MEGABYTE = 1e6;
 
-const storedBox = () => checkbox('I have stored the key outside this cluster', 'stored', { required: true });
+const storedBox = () => checkbox('I keep this key, or a recovery kit that has it', 'stored', { required: true });
 
 /**
  * Splits the URL of a repository into the values of its form.
@@ -124,7 +124,7 @@ async function checkNodes(name, success) {
 
 export const addRepository = task(async () => {
   const kinds = await locationKinds();
-  // The key is shown before it is used, so that a lost response cannot leave a repository with an unknown key.
+  // All attempts use one key, so that a retry can open a repository that a failed attempt has created.
   const key = `blockd-key-${randomHex(32)}`;
   const modes = [
     ['create', 'Create a new repository'],
@@ -139,11 +139,7 @@ export const addRepository = task(async () => {
       field('Contents', select('mode', modes, 'create')),
       values.mode === 'connect'
         ? secretField('Its key or passphrase', 'key', true)
-        : [
-            h('p', 'This is its key. If the cluster is lost, no backup can be read without it.'),
-            copyable(key, `${values.name || 'repository'}.key`),
-            storedBox(),
-          ],
+        : h('p', 'Save the recovery kit afterwards. If the cluster is lost, no backup can be read without it.'),
     ],
     submit: 'Test and add',
     async run(values, show) {
@@ -245,16 +241,8 @@ export const removeRepository = task(async ({ name, url, backups, volumes }) => 
 /** @type {Task<[name: string]>} */
 export const showRepositoryKey = task(async (name) => ({
   title: `The key of repository ${name}`,
-  text: 'It decrypts all backups of volumes in the repository. Store it outside the cluster.',
+  text: 'It decrypts all backups of volumes in the repository. A standby site needs it. For a recovery, keep the kit instead.',
   fields: copyable((await request('POST', '/repository-access', { repository: name })).key, `${name}.key`),
-}));
-
-export const exportMetadataKey = task(async () => ({
-  title: 'Export the metadata key',
-  text: "If all metads are lost, you need this key and a repository's key to restore the cluster's metadata.",
-  fields: [copyable((await request('POST', '/metadata-key')).key, 'metadata.key'), storedBox()],
-  submit: 'Done',
-  run: () => request('POST', '/metadata-key/confirm').then(() => 'Exported the metadata key'),
 }));
 
 /**

@@ -29,7 +29,7 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     damage_is_found_and_repaired(&cluster, &mut guest)?;
     guest.client.disconnect();
 
-    cluster.ctl("key export --metadata mk")?;
+    super::kit::with_passphrase(&cluster, "kit save kit")?.success()?;
     cluster.ctl("dev down")?;
     let (id, image) = images.first_key_value().context("no backup")?;
     check_file(&cluster, &url, id, image)?;
@@ -38,12 +38,7 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
         without_cluster(&cluster, "backup list web --key-file key", &url)?.success()?.text().contains(id)
     );
     without_cluster(&cluster, "backup verify web --key-file key", &url)?.success()?;
-    without_cluster(
-        &cluster,
-        "backup restore .metadata --to-file meta --key-file key --metadata-key-file mk",
-        &url,
-    )?
-    .success()?;
+    super::kit::with_passphrase(&cluster, "backup restore .metadata --to-file meta --kit kit")?.success()?;
     // The command checks the file before it asks for confirmation.
     cluster.refused("recovery restore-metadata meta", "E1921")?;
     cluster.destroy()

@@ -3,6 +3,7 @@
 mod directory;
 mod guests;
 mod https;
+pub mod kit;
 mod memory;
 mod nas;
 mod restorable;

@@ -4,6 +4,7 @@
 //! checks it for the key service.
 
 use crate::MIB;
+use crate::backups::kit::with_passphrase;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, Run, eventually, qemu};
 
@@ -138,12 +139,15 @@ fn status_names_a_missing_repository_and_its_warnings_end_with_it() -> Result<()
     let cluster = cluster_with_data("16MiB")?;
     cluster.ctl("dev up --backup")?;
     cluster.command("repository add nas").arg(cluster.path("old")).run()?;
-    follow_advice(&cluster, &expect(&cluster, "has not been exported", &[])?, "")?;
+    expect(&cluster, "No recovery kit has been saved", &["blockctl kit save FILE"])?;
+    with_passphrase(&cluster, "kit save first")?.success()?;
     std::fs::rename(cluster.path("old"), cluster.path("new"))?;
     let status = expect(&cluster, "cannot use repository nas", &["--url URL"])?;
     let repair = &cluster.json("status")?["problems"][0]["repair"];
     ensure!(repair["kind"] == "edit-repository" && repair["repository"] == "nas", "{repair}");
     follow_advice(&cluster, &status.replace("URL", &cluster.path("new").display().to_string()), "")?;
+    expect(&cluster, "recovery kit", &["KIT_OUTDATED"])?;
+    with_passphrase(&cluster, "kit save second")?.success()?;
     expect_healthy(&cluster)?;
 
     std::fs::remove_dir_all(cluster.path("new"))?;

@@ -1,5 +1,6 @@
 //! Repositories that move, disappear, are slow or exist on only one host, and the key of the metadata in them.
 
+use crate::backups::kit::{PASSPHRASE, with_passphrase};
 use crate::backups::s3::Garage;
 use crate::{MIB, TestRng};
 use anyhow::{Context, Result, ensure};
@@ -204,20 +205,20 @@ fn a_node_that_lacks_the_repository_or_a_hook_is_named() -> Result<()> {
 fn the_key_of_a_repository_does_not_open_the_metadata() -> Result<()> {
     let cluster = with_repository(Host::shared()?.cluster(1).start()?)?;
     cluster.ctl("backup create --metadata")?;
-    let warns = || {
-        anyhow::Ok(
-            cluster.command("doctor --format json").outcome()?.text().contains("METADATA_KEY_NOT_EXPORTED"),
-        )
-    };
+    let warns =
+        || anyhow::Ok(cluster.command("doctor --format json").outcome()?.text().contains("KIT_NOT_SAVED"));
     ensure!(warns()?);
-    cluster.ctl("key export --metadata metadata.key")?;
+    with_passphrase(&cluster, "kit save kit")?.success()?;
     ensure!(!warns()?);
 
     let restore =
         format!("backup restore .metadata --to-file meta --key-file key --url {}", url(&cluster, "repo"));
-    cluster.command(&restore).outcome()?.mentions(&["--metadata-key-file"])?;
-    cluster.refused(&format!("{restore} --metadata-key-file key"), "E2822")?;
-    cluster.ctl(&format!("{restore} --metadata-key-file metadata.key"))?;
+    cluster.command(&restore).outcome()?.mentions(&["--kit"])?;
+    let mut forged = key_wrapping::kit::open(&std::fs::read(cluster.path("kit"))?, PASSPHRASE).unwrap();
+    forged.metadata_key = std::fs::read_to_string(cluster.path("key"))?;
+    std::fs::write(cluster.path("forged"), key_wrapping::kit::seal(&forged, PASSPHRASE))?;
+    with_passphrase(&cluster, "backup restore .metadata --to-file meta --kit forged")?.error_code("E2822")?;
+    with_passphrase(&cluster, "backup restore .metadata --to-file meta --kit kit")?.success()?;
     // The command checks the file before it asks for confirmation.
     cluster.refused("recovery restore-metadata meta", "E1921")?;
     cluster.destroy()

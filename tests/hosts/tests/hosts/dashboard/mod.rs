@@ -142,8 +142,6 @@ fn schedule_backups(host: &Host, page: &Page) -> Result<()> {
     page.inspect("unprotected")?;
     page.press("Add repository")?;
     page.fill(&[("name", "nas"), ("server", "127.0.0.1"), ("share", "/absent")])?;
-    let key = page.snippet()?;
-    page.tick("stored")?;
     page.inspect("dialog-repository")?;
     page.submit("Cannot mount nfs://127.0.0.1/absent")?;
     page.choose("kind", "directory")?;
@@ -163,13 +161,19 @@ fn schedule_backups(host: &Host, page: &Page) -> Result<()> {
     page.submit("Started schedule nightly")?;
     page.browser.visit("volumes/web")?;
     page.browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
-    // The key that the page has shown must open the repository without the cluster.
-    let list = "blockctl backup list --url /mnt/nas/blockd --key-file /root/key";
-    host.sh(&format!("umask 077; echo {key} > /root/key; {list} | grep -w web"))?;
 
     page.browser.visit("overview")?;
-    page.browser.wait_for("//li[.//code='METADATA_KEY_NOT_EXPORTED']")?;
-    host.sh("blockctl key export --metadata /root/metadata.key")?;
+    page.browser.wait_for("//li[.//code='KIT_NOT_SAVED']")?;
+    page.browser.visit("backups")?;
+    page.press("Save the kit")?;
+    page.fill(&[("passphrase", "a long passphrase"), ("repeated", "a long passphrase")])?;
+    page.inspect("dialog-kit")?;
+    page.submit("Keep the kit at another site")?;
+    page.tick("stored")?;
+    page.submit("Saved the recovery kit")?;
+    // A kit must open the repository that the page has created, without the cluster.
+    host.sh("echo a long passphrase | blockctl kit save /root/kit")?;
+    host.sh("echo a long passphrase | blockctl backup list --kit /root/kit | grep -w web")?;
 
     page.browser.visit("schedules")?;
     page.press("Schedule snapshots")?;

@@ -124,8 +124,8 @@ pub fn finish_upgrade(admin: &Host) -> Result<()> {
     }
     // A read cache of the default size may take the whole run to fill, which looks like a leak.
     ctl(admin, "cache set --size 4MiB")?;
-    // The cluster is not healthy until this key has been exported.
-    patiently(|| ctl(admin, "key export --metadata /root/metadata.key"))?;
+    // The cluster is not healthy until a kit has been saved.
+    patiently(|| admin.sh("rm -f /root/kit; echo a long passphrase | blockctl kit save /root/kit"))?;
     note("The upgrade is complete")
 }
 

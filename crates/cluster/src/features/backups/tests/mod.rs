@@ -1,5 +1,6 @@
 //! Tests of backups.
 
 mod decisions;
+mod kit;
 mod rows;
 mod schedules;

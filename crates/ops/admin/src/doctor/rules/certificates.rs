@@ -1,4 +1,4 @@
-//! The expiry of the certificates of daemons and users, and of API tokens. Also the export of the metadata key.
+//! The expiry of the certificates of daemons and users, and of API tokens. Also the recovery kit.
 
 use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
@@ -20,7 +20,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     check_daemons(evidence, report, daemons.iter().copied().max().unwrap_or(0));
     check_users(evidence, report);
     check_tokens(evidence, report);
-    check_metadata_key(evidence, report);
+    check_kit(evidence, report);
     check_taken_over(evidence, report);
     check_https(evidence, report);
     if evidence.is_status && is_leader_far_ahead(evidence) {
@@ -214,18 +214,16 @@ fn check_taken_over(evidence: &Evidence, report: &mut Report) {
     }
 }
 
-fn check_metadata_key(evidence: &Evidence, report: &mut Report) {
-    let listed = &evidence.repositories;
-    if listed.metadata_key_exported == Some(false) && !listed.repositories.is_empty() {
-        let summary = "The key of the backups of the metadata has not been exported";
-        let finding =
-            Finding::new(Area::Certificates, health_codes::METADATA_KEY_NOT_EXPORTED, summary.into())
-                .cause(
-                    "only the metads have it, so these backups cannot be restored once the metads are lost",
-                )
-                .about(Rank::Advice, Scope::Cluster)
-                .remedy("export it, and keep the file outside the cluster")
-                .next("blockctl key export --metadata metadata.key");
-        report.findings.push(finding);
-    }
+fn check_kit(evidence: &Evidence, report: &mut Report) {
+    let Some(kit) = evidence.repositories.kit.as_ref().filter(|kit| !kit.lacking.is_empty()) else { return };
+    let (code, summary) = match kit.saved_ms {
+        0 => (health_codes::KIT_NOT_SAVED, "No recovery kit has been saved"),
+        _ => (health_codes::KIT_OUTDATED, "The recovery kit is outdated"),
+    };
+    let finding = Finding::new(Area::Certificates, code, summary.into())
+        .cause(format!("after the loss of this site, a recovery would lack {}", list(&kit.lacking)))
+        .about(Rank::Advice, Scope::Cluster)
+        .remedy("save a kit, and keep it at another site")
+        .next("blockctl kit save FILE");
+    report.findings.push(finding);
 }

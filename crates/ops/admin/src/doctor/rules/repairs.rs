@@ -62,7 +62,7 @@ fn kind(finding: &Finding) -> RepairKind {
         (codes::BACKUP_FAILED, Scope::Repository(_)) => RepairKind::BackUp,
         (codes::REPLICA_DIFFERS, Scope::Volume(_)) => RepairKind::RepairVolume,
         (codes::DELETIONS_PAUSED, _) => RepairKind::ReviewDeletions,
-        (codes::METADATA_KEY_NOT_EXPORTED, _) => RepairKind::ExportMetadataKey,
+        (codes::KIT_NOT_SAVED | codes::KIT_OUTDATED, _) => RepairKind::SaveKit,
         (codes::KEYS_UNAVAILABLE | codes::KEYS_NOT_ON_ALL_METADS | codes::KEY_MISSING, _) => {
             RepairKind::ShowKeys
         }
