@@ -4960,6 +4960,9 @@ pub struct ProcedureJob {
     /// The ID of the request that has started it. May be empty.
     #[prost(bytes = "vec", required, tag = "3")]
     pub request: ::prost::alloc::vec::Vec<u8>,
+    /// For an upgrade or a restart, whether an administrator has confirmed its effects.
+    #[prost(bool, optional, tag = "4")]
+    pub is_confirmed: ::core::option::Option<bool>,
 }
 impl ::prost::Name for ProcedureJob {
     const NAME: &'static str = "ProcedureJob";
@@ -4977,7 +4980,7 @@ pub struct ProcedureProgress {
     /// The nodes to stop.
     #[prost(message, repeated, tag = "1")]
     pub targets: ::prost::alloc::vec::Vec<ProcedureTarget>,
-    /// In a fire drill, the index of the current target.
+    /// In a fire drill, an upgrade or a restart, the index of the current target.
     #[prost(uint32, required, tag = "2")]
     pub round: u32,
     /// The current step.
@@ -4992,6 +4995,12 @@ pub struct ProcedureProgress {
     /// The volume that a fire drill has created for its current round.
     #[prost(message, optional, tag = "6")]
     pub scratch: ::core::option::Option<::proto::VolumeId>,
+    /// The version of the package that an upgrade or a restart puts into service.
+    #[prost(string, optional, tag = "7")]
+    pub version: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why such a job waits in its current stage.
+    #[prost(string, optional, tag = "8")]
+    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for ProcedureProgress {
     const NAME: &'static str = "ProcedureProgress";
@@ -5006,7 +5015,7 @@ impl ::prost::Name for ProcedureProgress {
 /// A node that a procedure stops.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct ProcedureTarget {
-    /// The node's ID.
+    /// The node's ID, or 0 for a witness.
     #[prost(uint32, required, tag = "1")]
     pub node: u32,
     /// Its name when the procedure began.

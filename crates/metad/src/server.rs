@@ -189,6 +189,7 @@ impl Metad {
         let space = tokio::spawn(self.running.members.transport.state_dirs.clone().keep_measured());
         let key_checks = tokio::spawn(crate::features::keys::run(self.running.members.clone()));
         let procedures = tokio::spawn(crate::features::hosts::runner::run(self.cluster.clone()));
+        let restarts = tokio::spawn(crate::features::hosts::upgrades::run(self.cluster.clone()));
         let hardware = tokio::spawn(crate::features::hosts::drives::follow_hardware(self.cluster));
         let server = serve_port(listener, self.running, self.node, self.peers, stop);
         let drain_timeout = async move {
@@ -208,6 +209,7 @@ impl Metad {
         space.abort();
         key_checks.abort();
         procedures.abort();
+        restarts.abort();
         hardware.abort();
         self.renewal.abort();
         self.audit.abort();

@@ -97,6 +97,12 @@ health_codes! {
     /// That is safe, but the new release's features stay off. `blockctl node list --versions` lists the daemons.
     CLUSTER_VERSIONS_MIXED "Daemons run different releases"
 
+    /// Another version was installed on these hosts, but their daemons still run the previous one. The hosts restart
+    /// them in turns, as soon as no volume would block. If they wait, the warning gives the reason. After a failed
+    /// restart, or in a cluster that cannot do without a host, run `blockctl cluster upgrade`. To restart a host at
+    /// once and without any check, run `systemctl try-restart metad blockd` on it.
+    RESTART_PENDING "An installed version waits for a restart"
+
     /// The metadata was restored, so its rules, policies and trash may be outdated. Until you resume the cluster,
     /// nothing expires, no lifecycle rule is applied, and no standby is updated. Guests and scheduled backups
     /// continue. `blockctl recovery review` lists what would delete or overwrite data. Correct it, and then run

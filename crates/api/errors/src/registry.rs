@@ -579,15 +579,15 @@ error_codes! {
     WRONG_KIND_OF_USER = 3128, PRECONDITION, "User cannot have this credential"
 
     /// A reboot needs a node that `blockctl node ok-to-stop` allows to stop. A shutdown needs all volumes to be unused,
-    /// and a fire drill needs a healthy cluster. Nothing was changed.
+    /// and a fire drill or an upgrade needs a healthy cluster. Nothing was changed.
     PROCEDURE_REFUSED = 3150, PRECONDITION, "Nodes cannot be stopped now"
 
-    /// Only one reboot, shutdown or fire drill runs at a time, and only one replacement of each drive. Wait for the
-    /// other job, or cancel it.
+    /// Only one reboot, shutdown, upgrade, restart or fire drill runs at a time, and only one replacement of each
+    /// drive. Wait for the other job, or cancel it.
     PROCEDURE_RUNNING = 3151, CONFLICT, "Another procedure is running"
 
-    /// A reboot, a shutdown, a fire drill or a replacement has met an unexpected fault or a time limit. It stops no
-    /// further node, and has ended any maintenance that it had started.
+    /// A reboot, a shutdown, an upgrade, a fire drill or a replacement has met an unexpected fault or a time limit.
+    /// It stops no further node, and has ended any maintenance that it had started.
     PROCEDURE_STOPPED = 3152, FAILURE, "Procedure has ended early"
 
     /// An acknowledged write was missing, or the replicas of the scratch volume differed. The cause is faulty hardware

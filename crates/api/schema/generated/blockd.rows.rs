@@ -2580,7 +2580,7 @@ impl ::prost::Name for IncidentLog {
         "/blockd.rows.IncidentLog".into()
     }
 }
-/// The result so far of a reboot, a shutdown, a fire drill or a drive's replacement.
+/// The result so far of a reboot, a shutdown, an upgrade, a fire drill or a drive's replacement.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProcedureResult {
     /// The current step.
@@ -2652,6 +2652,12 @@ pub enum ProcedureStage {
     Tidy = 9,
     /// The job has ended.
     Ended = 10,
+    /// All hosts download the new packages.
+    Fetch = 11,
+    /// Waits until the cluster can do without the next host.
+    Turn = 12,
+    /// That host installs the packages.
+    Install = 13,
 }
 impl ProcedureStage {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2671,6 +2677,9 @@ impl ProcedureStage {
             Self::Compare => "PROCEDURE_STAGE_COMPARE",
             Self::Tidy => "PROCEDURE_STAGE_TIDY",
             Self::Ended => "PROCEDURE_STAGE_ENDED",
+            Self::Fetch => "PROCEDURE_STAGE_FETCH",
+            Self::Turn => "PROCEDURE_STAGE_TURN",
+            Self::Install => "PROCEDURE_STAGE_INSTALL",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2687,6 +2696,9 @@ impl ProcedureStage {
             "PROCEDURE_STAGE_COMPARE" => Some(Self::Compare),
             "PROCEDURE_STAGE_TIDY" => Some(Self::Tidy),
             "PROCEDURE_STAGE_ENDED" => Some(Self::Ended),
+            "PROCEDURE_STAGE_FETCH" => Some(Self::Fetch),
+            "PROCEDURE_STAGE_TURN" => Some(Self::Turn),
+            "PROCEDURE_STAGE_INSTALL" => Some(Self::Install),
             _ => None,
         }
     }

@@ -1757,6 +1757,10 @@ pub enum JobKind {
     Shutdown = 23,
     /// Crashes one blockd after another under a verifying load.
     FireDrill = 24,
+    /// Installs the newest version on one host after another, and restarts its daemons.
+    Upgrade = 660,
+    /// Restarts the daemons of hosts on which another version was installed.
+    Restart = 661,
     /// Drains and removes a drive that has a successor.
     Replace = 25,
     /// Returns a volume to a snapshot or a backup, and verifies the result.
@@ -1796,6 +1800,8 @@ impl JobKind {
             Self::Reboot => "JOB_KIND_REBOOT",
             Self::Shutdown => "JOB_KIND_SHUTDOWN",
             Self::FireDrill => "JOB_KIND_FIRE_DRILL",
+            Self::Upgrade => "JOB_KIND_UPGRADE",
+            Self::Restart => "JOB_KIND_RESTART",
             Self::Replace => "JOB_KIND_REPLACE",
             Self::Recover => "JOB_KIND_RECOVER",
             Self::Scrub => "JOB_KIND_SCRUB",
@@ -1829,6 +1835,8 @@ impl JobKind {
             "JOB_KIND_REBOOT" => Some(Self::Reboot),
             "JOB_KIND_SHUTDOWN" => Some(Self::Shutdown),
             "JOB_KIND_FIRE_DRILL" => Some(Self::FireDrill),
+            "JOB_KIND_UPGRADE" => Some(Self::Upgrade),
+            "JOB_KIND_RESTART" => Some(Self::Restart),
             "JOB_KIND_REPLACE" => Some(Self::Replace),
             "JOB_KIND_RECOVER" => Some(Self::Recover),
             "JOB_KIND_SCRUB" => Some(Self::Scrub),
@@ -2299,6 +2307,9 @@ pub struct HostOrder {
     /// The ticket of the drill's hold on `volume`. The node opens the volume only with it.
     #[prost(uint64, tag = "7")]
     pub ticket: u64,
+    /// Identifies the job that fetches, installs or restarts, so that an order can be repeated.
+    #[prost(uint64, tag = "660")]
+    pub upgrade: u64,
 }
 impl ::prost::Name for HostOrder {
     const NAME: &'static str = "HostOrder";
@@ -2342,7 +2353,7 @@ impl ::prost::Name for HostReply {
         "/blockd.v1.HostReply".into()
     }
 }
-/// A blockd process, as a procedure sees it.
+/// A blockd process, or the metad of a witness, as a procedure sees it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HostState {
     /// Process number, which increases with every start of blockd.
@@ -2369,6 +2380,15 @@ pub struct HostState {
     /// Why the host must not reboot, apart from the needs of blockd itself.
     #[prost(string, optional, tag = "8")]
     pub reboot_obstacle: ::core::option::Option<::prost::alloc::string::String>,
+    /// The host's Debian package.
+    #[prost(message, optional, tag = "660")]
+    pub package: ::core::option::Option<PackageState>,
+    /// Why this process must not be restarted.
+    #[prost(string, optional, tag = "661")]
+    pub restart_obstacle: ::core::option::Option<::prost::alloc::string::String>,
+    /// Describes a client that is not known to reconnect.
+    #[prost(string, optional, tag = "662")]
+    pub fragile_client: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for HostState {
     const NAME: &'static str = "HostState";
@@ -2378,6 +2398,110 @@ impl ::prost::Name for HostState {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.HostState".into()
+    }
+}
+/// The state of the Debian package on a host.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PackageState {
+    /// The version of the running daemon.
+    #[prost(string, tag = "1")]
+    pub version: ::prost::alloc::string::String,
+    /// Whether the daemon can ask for the steps of an upgrade.
+    #[prost(bool, tag = "2")]
+    pub has_helper: bool,
+    /// Whether the host has an APT source for blockd.
+    #[prost(bool, tag = "3")]
+    pub has_source: bool,
+    /// The installed release, while a daemon has not been restarted since its installation.
+    #[prost(message, optional, tag = "4")]
+    pub pending: ::core::option::Option<PackageRelease>,
+    /// The latest step that this process has started.
+    #[prost(message, optional, tag = "5")]
+    pub task: ::core::option::Option<PackageTask>,
+}
+impl ::prost::Name for PackageState {
+    const NAME: &'static str = "PackageState";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PackageState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PackageState".into()
+    }
+}
+/// A version of the Debian package.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PackageRelease {
+    /// The version, as Debian writes it.
+    #[prost(string, tag = "1")]
+    pub version: ::prost::alloc::string::String,
+    /// The lowest feature level that it supports.
+    #[prost(uint32, tag = "2")]
+    pub level_min: u32,
+    /// The highest feature level that it supports.
+    #[prost(uint32, tag = "3")]
+    pub level_max: u32,
+}
+impl ::prost::Name for PackageRelease {
+    const NAME: &'static str = "PackageRelease";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PackageRelease".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PackageRelease".into()
+    }
+}
+/// A step of an upgrade on one host.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PackageTask {
+    /// As in `HostOrder`.
+    #[prost(uint64, tag = "1")]
+    pub upgrade: u64,
+    /// As in `HostOrder`.
+    #[prost(enumeration = "HostAction", tag = "2")]
+    pub action: i32,
+    /// Whether the step has yet to end.
+    #[prost(bool, tag = "3")]
+    pub is_running: bool,
+    /// The release that it has fetched or installed. If the source has no newer one, this is the installed release.
+    #[prost(message, optional, tag = "4")]
+    pub release: ::core::option::Option<PackageRelease>,
+    /// Why it has failed.
+    #[prost(string, optional, tag = "5")]
+    pub error: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PackageTask {
+    const NAME: &'static str = "PackageTask";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PackageTask".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PackageTask".into()
+    }
+}
+/// The version of blockd on a host.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostVersion {
+    /// The name of the host.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The version that runs, or that ran last. Empty for a witness that does not respond.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// The installed version, while it waits for a restart.
+    #[prost(string, optional, tag = "3")]
+    pub pending: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for HostVersion {
+    const NAME: &'static str = "HostVersion";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostVersion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostVersion".into()
     }
 }
 /// The progress of a fire drill's writes.
@@ -3389,7 +3513,7 @@ impl ::prost::Name for GrowDriveRequest {
 /// Request of the `PlanProcedure` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlanProcedureRequest {
-    /// `reboot`, `shutdown` or `fire-drill`.
+    /// `reboot`, `shutdown`, `upgrade` or `fire-drill`.
     #[prost(enumeration = "JobKind", tag = "1")]
     pub kind: i32,
     /// The node to reboot. Empty for the other kinds.
@@ -3500,6 +3624,14 @@ pub enum HostAction {
     StopLoad = 10,
     /// Check that `volume` holds its first `writes` writes.
     ReadBack = 11,
+    /// Return `HostState.package`, which is much cheaper than a probe.
+    ShowPackage = 660,
+    /// Start downloading the newest packages from the host's APT source.
+    Fetch = 661,
+    /// Start installing them.
+    Install = 662,
+    /// Restart the daemons that run a replaced program.
+    Restart = 663,
 }
 impl HostAction {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3520,6 +3652,10 @@ impl HostAction {
             Self::StartLoad => "HOST_ACTION_START_LOAD",
             Self::StopLoad => "HOST_ACTION_STOP_LOAD",
             Self::ReadBack => "HOST_ACTION_READ_BACK",
+            Self::ShowPackage => "HOST_ACTION_SHOW_PACKAGE",
+            Self::Fetch => "HOST_ACTION_FETCH",
+            Self::Install => "HOST_ACTION_INSTALL",
+            Self::Restart => "HOST_ACTION_RESTART",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3537,6 +3673,10 @@ impl HostAction {
             "HOST_ACTION_START_LOAD" => Some(Self::StartLoad),
             "HOST_ACTION_STOP_LOAD" => Some(Self::StopLoad),
             "HOST_ACTION_READ_BACK" => Some(Self::ReadBack),
+            "HOST_ACTION_SHOW_PACKAGE" => Some(Self::ShowPackage),
+            "HOST_ACTION_FETCH" => Some(Self::Fetch),
+            "HOST_ACTION_INSTALL" => Some(Self::Install),
+            "HOST_ACTION_RESTART" => Some(Self::Restart),
             _ => None,
         }
     }
@@ -13264,6 +13404,9 @@ pub struct ClusterSample {
     /// All metads, by id.
     #[prost(message, repeated, tag = "10")]
     pub metads: ::prost::alloc::vec::Vec<MetadSample>,
+    /// The version of each host, by name. Empty for a few seconds after an election.
+    #[prost(message, repeated, tag = "660")]
+    pub versions: ::prost::alloc::vec::Vec<HostVersion>,
     /// When a snapshot last failed, in Unix milliseconds. Unset if the event log has no such failure.
     #[prost(uint64, optional, tag = "11")]
     pub snapshot_failed_ms: ::core::option::Option<u64>,

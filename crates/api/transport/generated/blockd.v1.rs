@@ -308,14 +308,16 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ReplaceDrive", request.into_request()).await
         }
-        /// Describes the effects of a reboot, a shutdown or a fire drill, or fails as its start would. It changes nothing.
+        /// Describes the effects of a reboot, a shutdown, an upgrade or a fire drill, or fails as its start would.
+        /// It changes nothing.
         pub async fn plan_procedure(
             &mut self,
             request: impl tonic::IntoRequest<super::PlanProcedureRequest>,
         ) -> std::result::Result<tonic::Response<super::ProcedurePlan>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/PlanProcedure", request.into_request()).await
         }
-        /// Starts a job that reboots a host, shuts all hosts down, or runs a fire drill. Only one such job runs at a time.
+        /// Starts a job that reboots a host, shuts down or upgrades all hosts, or runs a fire drill.
+        /// Only one such job runs at a time.
         pub async fn start_procedure(
             &mut self,
             request: impl tonic::IntoRequest<super::StartProcedureRequest>,
@@ -3798,6 +3800,14 @@ pub mod raft_service_client {
         ) -> std::result::Result<tonic::Response<super::RaftResponse>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.RaftService/Readdress", request.into_request()).await
         }
+        /// Asks a witness for the state of its package, or orders a step of an upgrade. Other hosts get such orders through
+        /// their blockd.
+        pub async fn order_witness(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HostOrder>,
+        ) -> std::result::Result<tonic::Response<super::HostState>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RaftService/OrderWitness", request.into_request()).await
+        }
         /// Transfers a complete Raft snapshot to a follower that is too far behind for log replication.
         pub async fn snapshot(
             &mut self,
@@ -3862,6 +3872,12 @@ pub mod raft_service_server {
             &self,
             request: tonic::Request<super::RaftRequest>,
         ) -> std::result::Result<tonic::Response<super::RaftResponse>, tonic::Status>;
+        /// Asks a witness for the state of its package, or orders a step of an upgrade. Other hosts get such orders through
+        /// their blockd.
+        async fn order_witness(
+            &self,
+            request: tonic::Request<super::HostOrder>,
+        ) -> std::result::Result<tonic::Response<super::HostState>, tonic::Status>;
         /// Transfers a complete Raft snapshot to a follower that is too far behind for log replication.
         async fn snapshot(
             &self,
@@ -3973,6 +3989,12 @@ pub mod raft_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as RaftService>::readdress(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.RaftService/OrderWitness" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as RaftService>::order_witness(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.RaftService/Snapshot" => {

@@ -11,6 +11,7 @@ mod stop;
 use crate::config::Config;
 use crate::control::health;
 use crate::control::member::Member;
+use api::package::Package;
 use api::v1::{HostAction, HostOrder, HostReply, HostState};
 use errors::{ErrorCode, Failure};
 use proto::DriveId;
@@ -23,6 +24,7 @@ pub struct Orders {
     member: Arc<Member>,
     loads: load::Loads,
     stopper: Arc<stop::Stopper>,
+    package: Package,
 }
 
 fn refusal(message: impl Into<String>) -> Failure {
@@ -47,7 +49,12 @@ impl Orders {
             clients,
             owns_nbd_socket,
         ));
-        Arc::new(Orders { member, loads: load::Loads::new(config.nbd_socket.clone()), stopper })
+        Arc::new(Orders {
+            member,
+            loads: load::Loads::new(config.nbd_socket.clone()),
+            stopper,
+            package: Package::of_node(),
+        })
     }
 
     /// Executes an order, and returns its result or its failure.
@@ -62,8 +69,10 @@ impl Orders {
                 added.await.map(|added| HostReply { added, ..HostReply::default() })
             }
             _ => {
-                let drives =
-                    self.member.shard_status().await.map(|status| health::drives(&self.member, &status));
+                // The leader asks for the package every few seconds, which must not wake the shards.
+                let status =
+                    if order.action() == HostAction::Probe { self.member.shard_status().await } else { None };
+                let drives = status.map(|status| health::drives(&self.member, &status));
                 let serving =
                     drives.map(|drives| drives.iter().filter(|drive| drive.is_serving()).count() as u64);
                 let task = tokio::task::spawn_blocking(move || self.execute_blocking(&order, serving));
@@ -80,7 +89,14 @@ impl Orders {
             HostAction::Probe => {
                 let serving_drives = serving.ok_or_else(|| refusal(health::SHARD_UNRESPONSIVE))?;
                 let load = self.loads.progress(&order.volume);
-                reply.state = Some(HostState { serving_drives, load, ..self.stopper.state() });
+                let package = Some(self.package.state());
+                reply.state = Some(HostState { serving_drives, load, package, ..self.stopper.state() });
+            }
+            HostAction::ShowPackage => {
+                reply.state = Some(HostState { package: Some(self.package.state()), ..HostState::default() });
+            }
+            HostAction::Fetch | HostAction::Install | HostAction::Restart => {
+                self.package.start(order, &self.stopper.state()).map_err(refusal)?
             }
             HostAction::ListDevices => reply.devices = devices::list()?,
             HostAction::Identify => reply.hardware = devices::identify(&self.member, DriveId(order.drive)),

@@ -5,8 +5,8 @@
 
 use super::reconnection;
 use crate::config::Config;
+use api::package::is_recent;
 use api::v1::{HostAction, HostOrder, HostState};
-use proto::limits::STOP_ORDER_LIFETIME_MS;
 use shard::clients::SharedClients;
 use shard::sys;
 use std::io::{self, Write};
@@ -59,6 +59,8 @@ impl Stopper {
         HostState {
             process: self.process,
             crash_obstacle: self.crash_obstacle(),
+            restart_obstacle: self.restart_obstacle(),
+            fragile_client: reconnection::fragile_client(&self.clients.connected()),
             reboot_obstacle: reboot_obstacle(),
             has_power_control: self.power_socket.exists(),
             is_stopping: self.is_stopping.load(Ordering::SeqCst),
@@ -67,16 +69,25 @@ impl Stopper {
         }
     }
 
-    fn crash_obstacle(&self) -> Option<String> {
+    fn restart_obstacle(&self) -> Option<String> {
         let is_supervised = std::env::var_os(SUPERVISED).is_some();
         if Config::load(&self.config_path).is_err() {
             Some(format!("blockd could not start with {} as it is now", self.config_path.display()))
+        } else if is_supervised && reconnection::is_backup_open() {
+            Some("a client is reading a backup through it".into())
+        } else {
+            None
+        }
+    }
+
+    fn crash_obstacle(&self) -> Option<String> {
+        let is_supervised = std::env::var_os(SUPERVISED).is_some();
+        if let Some(obstacle) = self.restart_obstacle() {
+            Some(obstacle)
         } else if !std::env::current_exe().is_ok_and(|program| program.exists()) {
             Some("its blockd has not been restarted since the program was replaced".into())
         } else if !is_supervised && !self.owns_nbd_socket {
             Some(format!("its unit does not promise a restart by setting {SUPERVISED}"))
-        } else if is_supervised && reconnection::is_backup_open() {
-            Some("a client is reading a backup through it".into())
         } else {
             reconnection::fragile_client(&self.clients.connected())
         }
@@ -156,13 +167,10 @@ fn has_spare_vote(members: &str, corosync: &str) -> bool {
     2 * absent * votes.max().unwrap_or(1) < total
 }
 
-fn is_recent(basis: &HostState, now: &HostState) -> bool {
-    basis.process == now.process && now.clock_ms.abs_diff(basis.clock_ms) <= STOP_ORDER_LIFETIME_MS
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::limits::STOP_ORDER_LIFETIME_MS;
 
     #[test]
     fn a_reboot_must_leave_proxmox_a_majority() {

@@ -9,6 +9,7 @@ pub mod http;
 
 use crate::features::health::jobs::JobWatch;
 use crate::features::hosts::examinations::{Examinations, Tests};
+use crate::features::hosts::upgrades::Restarts;
 use crate::features::volumes::space::Space;
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
 use platform::locked;
@@ -29,6 +30,7 @@ pub struct Observer {
     /// The tests that the leader has ordered by itself.
     pub(crate) tests: Mutex<Option<Tests>>,
     pub(crate) jobs: Mutex<JobWatch>,
+    pub(crate) restarts: Mutex<Restarts>,
     pub(crate) latest: Mutex<Option<Cached>>,
     /// Held while a sample is taken.
     pub(crate) sampling: tokio::sync::Mutex<()>,

@@ -2,6 +2,7 @@
 
 use super::internal;
 use crate::access::gate;
+use crate::features::hosts::packages;
 use crate::raft::database::Db;
 use crate::raft::election::Elections;
 use crate::raft::network::{self, SnapshotCall, Transport};
@@ -11,7 +12,8 @@ use crate::rpc::RpcResult;
 use api::v1::raft_service_server::RaftService;
 use api::v1::snapshot_part::Part;
 use api::v1::{
-    CheckPeerRequest, MetadCondition, RaftEnvelope, RaftRequest, RaftResponse, SnapshotHead, SnapshotPart,
+    CheckPeerRequest, HostOrder, HostState, MetadCondition, RaftEnvelope, RaftRequest, RaftResponse,
+    SnapshotHead, SnapshotPart,
 };
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -193,6 +195,10 @@ impl RaftService for RaftRpc {
         let RaftEnvelope { from, process, .. } = call.envelope.unwrap_or_default();
         let payload = self.elections.on_probe(from, process, &call.payload).await?;
         Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
+    }
+
+    async fn order_witness(&self, request: Request<HostOrder>) -> RpcResult<HostState> {
+        packages::execute(self.transport.process, request.get_ref()).map(Response::new)
     }
 
     async fn check_peer(&self, request: Request<CheckPeerRequest>) -> RpcResult<RaftResponse> {

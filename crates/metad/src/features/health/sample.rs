@@ -94,6 +94,7 @@ impl Observer {
         let roster = members.driver.roster();
         let (mut checks, metads_survive) = members.health(wall_ms());
         checks.extend(locked(&self.jobs).checks(Instant::now()));
+        checks.extend(locked(&self.restarts).check());
         let names = roster.nodes.iter().map(|(id, (name, _))| (id.0, name.as_str()));
         checks.extend(locked(&self.telemetry).checks(
             names,
@@ -178,6 +179,7 @@ impl Observer {
         let capacity = Some(capacity::limit_to_pools(capacity::summarize(&nodes, &drives, totals), &pools));
         let status = self.diagnose(members, status, nodes.clone(), drives.clone(), capacity.clone()).await?;
         let backups = self.backup_state(members).await?;
+        let versions = locked(&self.restarts).versions.clone();
         let sample = ClusterSample {
             time_ms: wall_ms(),
             capacity,
@@ -185,6 +187,7 @@ impl Observer {
             metads: metad_samples(members, &status),
             status: Some(status),
             jobs,
+            versions,
             last_event,
             snapshot_failed_ms,
             backups: Some(backups),

@@ -1,6 +1,6 @@
-//! The calls that plan and start a reboot, a shutdown and a fire drill.
+//! The calls that plan and start a reboot, a shutdown, an upgrade and a fire drill.
 
-use super::survey;
+use super::{survey, upgrades};
 use crate::rpc::convert::{refused, request_id};
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use tonic::Status;
 
 /// A procedure that has not been stored, and the sentences that describe its effects.
-type Draft = (ProcedureStart, Vec<String>);
+pub(super) type Draft = (ProcedureStart, Vec<String>);
 
 /// Serves `PlanProcedure`.
 pub async fn plan(metad: ClusterRpc, request: v1::PlanProcedureRequest) -> Result<v1::ProcedurePlan, Status> {
@@ -70,14 +70,18 @@ pub(super) async fn submit_start(metad: &ClusterRpc, mut new: ProcedureStart) ->
 
 async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft, Status> {
     match (kind, node.is_empty()) {
-        (JobKind::Reboot, false) | (JobKind::Shutdown | JobKind::FireDrill, true) => {}
+        (JobKind::Reboot, false) | (JobKind::Shutdown | JobKind::Upgrade | JobKind::FireDrill, true) => {}
         _ => {
-            let fix = "ask for a reboot with a node, or for a shutdown or a fire drill without one";
+            let fix =
+                "ask for a reboot with a node, or for a shutdown, an upgrade or a fire drill without one";
             return Err(refusal(Failure::usage("there is no such procedure", fix)));
         }
     }
     // The command checks this too, but the survey would blame the nodes that the other procedure has stopped.
     metad.driver.read(|state| check_alone(state, None)).await?.map_err(|error| refused(&error))?;
+    if kind == JobKind::Upgrade {
+        return upgrades::draft(metad).await;
+    }
     let nodes = if kind == JobKind::Reboot {
         vec![metad.members.call(rpc::ShowNode, v1::ShowNodeRequest { node }).await?]
     } else {
@@ -95,7 +99,7 @@ async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft,
     Ok((procedure, effects))
 }
 
-fn not_now(message: &str, cause: &str, fix: &str) -> Status {
+pub(super) fn not_now(message: &str, cause: &str, fix: &str) -> Status {
     refusal(Failure::new(ErrorCode::PROCEDURE_REFUSED, message).cause(cause).fix(fix))
 }
 
@@ -113,7 +117,7 @@ fn target_of(node: &v1::Node) -> ProcedureTarget {
 }
 
 /// Returns a sentence that ends with a list, unless the list is empty.
-fn listing(text: &str, items: impl IntoIterator<Item = String>) -> Option<String> {
+pub(super) fn listing(text: &str, items: impl IntoIterator<Item = String>) -> Option<String> {
     let items = Vec::from_iter(BTreeSet::from_iter(items));
     (!items.is_empty()).then(|| format!("{text}: {}", abbreviate(&items)))
 }

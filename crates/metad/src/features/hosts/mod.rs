@@ -3,6 +3,7 @@
 //! - [`calls`] plans and starts a reboot, a shutdown or a fire drill.
 //! - [`drives`] lists devices, adds and replaces drives, and records their hardware.
 //! - [`pools`] computes the capacity of each pool.
+//! - [`upgrades`] plans upgrades and grants restarts, and [`packages`] talks to the hosts for it.
 //! - [`runner`] advances the stored procedures.
 //! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
 //! - `survey` observes the cluster, and `orders` talks to the nodes.
@@ -12,9 +13,11 @@ mod drive_growth;
 pub mod drives;
 pub mod examinations;
 mod orders;
+pub mod packages;
 pub mod pools;
 pub mod runner;
 mod survey;
+pub mod upgrades;
 
 use crate::rpc::routes::Routes;
 use schema::rpc;

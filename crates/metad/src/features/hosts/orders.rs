@@ -17,7 +17,7 @@ pub fn order(action: HostAction) -> HostOrder {
 
 fn timeout(action: HostAction) -> Duration {
     Duration::from_secs(match action {
-        HostAction::Probe | HostAction::Identify => 3,
+        HostAction::Probe | HostAction::ShowPackage | HostAction::Identify => 3,
         // A node waits up to a minute for a mount.
         HostAction::AddDevice => 90,
         HostAction::CheckDevice | HostAction::ReadBack => 25,

@@ -1,11 +1,12 @@
 //! Advances the stored procedures while this metad leads.
 
 use super::orders::{self, order};
-use super::survey;
+use super::{packages, survey, upgrades};
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use api::v1::{self, HostAction, HostOrder, JobKind};
+use cluster::features::hosts::procedure::upgrade::is_upgrade;
 use cluster::features::hosts::procedure::{self, Action, Facts, OldDrive, Procedure, Scratch};
 use cluster::stored::{ProcedureTarget, VolumeDelete};
 use errors::{ErrorCode, Failure};
@@ -103,6 +104,9 @@ async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt
         });
         return Ok(Facts { old_drive: read.await?, ..Facts::default() });
     }
+    if is_upgrade(procedure.kind()) {
+        return upgrades::gather(metad, procedure).await;
+    }
     let targets = procedure.current();
     let mut probed = Vec::from_iter(targets.iter().map(|target| target.node));
     probed.extend(
@@ -193,6 +197,9 @@ async fn perform(
             Ok(())
         }
         Action::Stop => stop(metad, procedure, facts).await,
+        Action::Package(hosts, action) => {
+            packages::start_step(metad, facts, &hosts, action, procedure.work.nonce).await
+        }
         Action::CreateScratch => create_scratch(metad, procedure.clone(), target.node).await,
         Action::StartLoad => {
             let ticket = require_scratch(metad, procedure).await?.ticket;

@@ -83,7 +83,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         "metad",
         "RecordAudit RaftService/Append RaftService/Vote RaftService/Probe RaftService/Readdress RaftService/CheckPeer",
     ),
-    ("metad", "RaftService/Snapshot"),
+    ("metad", "RaftService/Snapshot RaftService/OrderWitness"),
     (
         ROOT,
         "LocalService/Init LocalService/Join LocalService/Restore LocalService/RecoverFromDrives LocalService/Metad",

@@ -37,6 +37,7 @@ fn excerpt(sample: &v1::ClusterSample, has_details: bool) -> v1::ClusterSample {
         jobs: sample.jobs.clone(),
         pools: sample.pools.clone(),
         nodes: if has_details { sample.nodes.clone() } else { Vec::new() },
+        versions: if has_details { sample.versions.clone() } else { Vec::new() },
         drives: if has_details { sample.drives.clone() } else { Vec::new() },
         volumes: volumes
             .into_iter()

@@ -71,6 +71,7 @@ impl Apply for ProcedureStart {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         match (self.kind(), self.work.drive) {
             (JobKind::Reboot | JobKind::Shutdown | JobKind::FireDrill, None)
+            | (JobKind::Upgrade | JobKind::Restart, None)
             | (JobKind::Replace, Some(_)) => {}
             _ => return Err(invalid("there is no such procedure")),
         }

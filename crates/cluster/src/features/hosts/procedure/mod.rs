@@ -1,12 +1,14 @@
-//! Jobs that take an administrator's steps in order: a reboot, a shutdown, a fire drill and a drive's replacement.
+//! Jobs that take an administrator's steps in order: a reboot, a shutdown, an upgrade, a fire drill and a drive's
+//! replacement.
 //!
 //! The metad leader gathers [`Facts`], calls [`Procedure::step`], stores any progress with a [`ProcedureStep`], and only
 //! then performs the returned [`Action`]. See `docs/decisions/0082-procedures.md`.
 //!
 //! # Invariants
 //!
-//! - [`Action::Stop`] is returned at most once per node. Every other action is repeated until the facts show its effect.
-//! - Every procedure ends through [`Stage::Tidy`], which removes its maintenance and its scratch volume.
+//! - An order to stop or restart is returned at most once per node. Every other action is repeated
+//!   until the facts show its effect.
+//! - Every procedure removes its maintenance and its scratch volume, at the latest in [`Stage::Tidy`].
 //! - A step that changes the job also changes its progress.
 //! - No decision depends on a wall clock.
 
@@ -15,6 +17,7 @@ mod scratch;
 mod step;
 #[cfg(test)]
 mod tests;
+pub mod upgrade;
 
 pub use commands::check_alone;
 pub(super) use commands::register;
@@ -96,7 +99,7 @@ impl Procedure {
         self.progress.stage()
     }
 
-    /// Returns the index of a fire drill's current target.
+    /// Returns the index of the current target, in a procedure that takes one after another.
     #[must_use]
     pub fn round(&self) -> usize {
         self.progress.round as usize
@@ -106,7 +109,9 @@ impl Procedure {
     #[must_use]
     pub fn current(&self) -> &[ProcedureTarget] {
         match self.kind() {
-            JobKind::FireDrill => self.progress.targets.get(self.round()..=self.round()).unwrap_or_default(),
+            JobKind::FireDrill | JobKind::Upgrade | JobKind::Restart => {
+                self.progress.targets.get(self.round()..=self.round()).unwrap_or_default()
+            }
             _ => &self.progress.targets,
         }
     }
@@ -123,11 +128,16 @@ impl Procedure {
 
     fn activity(&self) -> String {
         let names = self.names();
+        if let Some(obstacle) = &self.progress.obstacle {
+            return format!("waiting at {names}, because {obstacle}");
+        }
         match self.stage() {
             Stage::Prepare => "preparing".into(),
             Stage::Drain => "moving the replicas off the old drive".into(),
             Stage::Load => "starting the load".into(),
-            Stage::Stop => format!("checking that {names} may stop"),
+            Stage::Fetch => "downloading the packages".into(),
+            Stage::Install => format!("installing version {} on {names}", self.progress.version()),
+            Stage::Turn | Stage::Stop => format!("checking that {names} may stop"),
             Stage::Away => format!("waiting for {names} to stop and return"),
             Stage::Resync => format!("waiting for the resync of {names}"),
             Stage::Collect | Stage::ReadBack | Stage::Compare => "verifying the writes".into(),

@@ -1,6 +1,7 @@
 //! The decisions of a procedure.
 
 use super::Procedure;
+use super::upgrade::{HostFacts, is_upgrade};
 use crate::stored::{ProcedureProgress, ProcedureTarget};
 use errors::{ErrorCode, Failure};
 use proto::limits::STOP_ORDER_LIFETIME_MS;
@@ -11,13 +12,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a node may stay away before its maintenance ends. Proxmox VE hosts use the same limit for theirs.
-const ABSENCE_MAX: Duration = Duration::from_secs(20 * 60);
+pub(super) const ABSENCE_MAX: Duration = Duration::from_secs(20 * 60);
 /// How long an obstacle may last. A new leader, for example, lets no node stop until it has all heartbeats.
 const OBSTACLE_MAX: Duration = Duration::from_secs(30);
 /// The limit for a stage that needs only a few requests.
-const STAGE_MAX: Duration = Duration::from_secs(180);
+pub(super) const STAGE_MAX: Duration = Duration::from_secs(180);
 /// After this time, an order to stop that has not arrived can no longer take effect.
-const ORDER_EXPIRY: Duration = Duration::from_millis(2 * STOP_ORDER_LIFETIME_MS);
+pub(super) const ORDER_EXPIRY: Duration = Duration::from_millis(2 * STOP_ORDER_LIFETIME_MS);
 /// The longest time from the administrator's request to the first stop.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(5 * 60);
 /// The longest time between two crashes of a fire drill. The return and the resync may each take [`ABSENCE_MAX`].
@@ -34,11 +35,15 @@ pub struct Facts {
     pub error: String,
     /// All nodes, by ID.
     pub nodes: BTreeMap<u32, NodeFacts>,
+    /// In an upgrade or a restart, all hosts by name.
+    pub hosts: BTreeMap<String, HostFacts>,
+    /// In an upgrade or a restart, the cluster's feature level.
+    pub level: u32,
     /// The number of volumes that are not healthy.
     pub unhealthy: u32,
     /// Why the cluster is not healthy enough for a fire drill.
     pub illness: Option<String>,
-    /// In [`Stage::Stop`], why the current nodes must not stop.
+    /// In [`Stage::Turn`] and [`Stage::Stop`], why the current nodes must not stop.
     pub obstacle: Option<String>,
     /// Whether the volume that the job has created for this round exists.
     pub has_scratch: bool,
@@ -77,6 +82,8 @@ pub enum Action {
     Maintenance(Vec<u32>, bool),
     /// Tells the current nodes to reboot, shut down or crash.
     Stop,
+    /// Tells these hosts to fetch or install the packages, or to restart their daemons.
+    Package(Vec<String>, v1::HostAction),
     /// Creates the scratch volume, with a replica on the current node.
     CreateScratch,
     /// Starts the load.
@@ -135,6 +142,7 @@ impl Procedure {
         match self.stage() {
             Stage::Ended => return None,
             Stage::Tidy => return self.tidy(facts),
+            _ if is_upgrade(self.kind()) => return self.upgrade(facts),
             _ => {}
         }
         // A host that is still stopping its guests keeps its maintenance, or another host could stop in reliance on it.
@@ -164,8 +172,9 @@ impl Procedure {
         }
     }
 
-    fn enter(&mut self, stage: Stage) -> Option<Action> {
+    pub(super) fn enter(&mut self, stage: Stage) -> Option<Action> {
         self.progress.set_stage(stage);
+        self.progress.obstacle = None;
         None
     }
 
@@ -174,12 +183,12 @@ impl Procedure {
         self.enter(Stage::Tidy)
     }
 
-    fn fail(&mut self, failure: Failure) -> Option<Action> {
+    pub(super) fn fail(&mut self, failure: Failure) -> Option<Action> {
         self.job.failure = Some(failure.into());
         self.enter(Stage::Tidy)
     }
 
-    fn power(&mut self, facts: &Facts) -> Option<Action> {
+    pub(super) fn power(&mut self, facts: &Facts) -> Option<Action> {
         match self.stage() {
             Stage::Prepare => {
                 let mut missing = Vec::new();
@@ -262,7 +271,7 @@ impl Procedure {
     }
 
     /// Returns the action that ends the procedure's own maintenance, if any is left.
-    fn release(&self, facts: &Facts) -> Option<Action> {
+    pub(super) fn release(&self, facts: &Facts) -> Option<Action> {
         let is_own = |target: &&ProcedureTarget| {
             facts
                 .maintenance(target)
@@ -403,6 +412,6 @@ impl Procedure {
     }
 }
 
-fn surprise(message: String) -> Failure {
+pub(super) fn surprise(message: String) -> Failure {
     Failure::new(ErrorCode::PROCEDURE_STOPPED, message).fix("blockctl status")
 }

@@ -62,7 +62,7 @@ impl World {
             Some(Action::DeleteScratch) => self.facts.has_scratch = false,
             Some(Action::StartLoad) => self.host(writer).load = Some(v1::DrillLoad::default()),
             Some(Action::StopLoad) => self.host(writer).load.as_mut().unwrap().finished = true,
-            Some(Action::Drain(..) | Action::Remove(_)) | None => {}
+            Some(Action::Drain(..) | Action::Remove(_) | Action::Package(..)) | None => {}
         }
         if let Some(load) = &mut self.host(writer).load {
             load.writes += 30;
@@ -206,7 +206,7 @@ fn a_drill_that_finds_damage_keeps_the_evidence() {
 }
 
 /// Applies a command as the next entry of the log.
-fn apply<O: Apply>(state: &mut MetaState, op: &O) -> O::Output {
+pub(super) fn apply<O: Apply>(state: &mut MetaState, op: &O) -> O::Output {
     state.skip_entry(LogIndex(state.applied().0 + 1));
     op.apply(state, 0)
 }

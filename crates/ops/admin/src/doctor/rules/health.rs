@@ -84,7 +84,9 @@ fn classify(code: &str) -> (Area, Rank) {
             (Area::Nodes, Rank::Node)
         }
         health_codes::NODE_UNREPORTED => (Area::Nodes, Rank::Symptom),
-        health_codes::CLUSTER_VERSIONS_MIXED => (Area::Versions, Rank::Independent),
+        health_codes::CLUSTER_VERSIONS_MIXED | health_codes::RESTART_PENDING => {
+            (Area::Versions, Rank::Independent)
+        }
         health_codes::CLOCK_SKEW | health_codes::SNAPSHOT_IN_FUTURE => (Area::Clocks, Rank::Independent),
         health_codes::DRIVE_DOWN | health_codes::DRIVE_NOT_SERVING | health_codes::DRIVE_ROLLED_BACK => {
             (Area::Drives, Rank::Drive)

@@ -16,6 +16,8 @@ const MOUNT_TIME: Duration = Duration::from_mins(5);
 const SHUTDOWN_TIME: Duration = Duration::from_mins(20);
 /// The time between stopping a drained node and `node remove`.
 const REMOVAL_TIME: Duration = Duration::from_mins(30);
+/// The time for all hosts to take their turns after an installation.
+const RESTARTS_TIME: Duration = Duration::from_mins(30);
 
 /// The work that is in progress.
 #[derive(Clone, Debug, Default)]
@@ -69,6 +71,7 @@ impl PlannedWork {
                 Expected::DuringWork
             }
             _ if problem.is_error => Expected::No,
+            codes::RESTART_PENDING => Expected::For(RESTARTS_TIME),
             codes::NODE_MAINTENANCE
             | codes::NODE_DOWN
             | codes::NODE_FLAPPING

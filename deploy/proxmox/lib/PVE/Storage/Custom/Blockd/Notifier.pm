@@ -33,8 +33,12 @@ use constant {
 # Seconds for which a change must last. The warnings of an ordinary reboot end sooner.
 my %SETTLE_TIME = (error => 60, warning => 300, resolved => 60);
 # The same for the warnings of planned work and of the resync after it, as in blockd's own alerts.
-my %PLANNED_TIME =
-    (NODE_MAINTENANCE => 12 * 3600, VOLUME_DEGRADED => 1800, VOLUME_SINGLE_COPY => 1800);
+my %PLANNED_TIME = (
+    NODE_MAINTENANCE => 12 * 3600,
+    RESTART_PENDING => 1800,
+    VOLUME_DEGRADED => 1800,
+    VOLUME_SINGLE_COPY => 1800,
+);
 
 sub new($class) {
     # "changed" has the time since which each problem has differed from its last report. "unsaved"
