@@ -1,5 +1,5 @@
-//! The commands whose steps the metad leader takes: `node reboot`, `cluster shutdown`, `cluster drill` and
-//! `drive replace`.
+//! The commands whose steps the metad leader takes: `node reboot`, `cluster shutdown`, `cluster upgrade`,
+//! `cluster drill` and `drive replace`.
 
 use super::job::{self, Reminder, Waiting};
 use crate::prelude::*;
@@ -16,6 +16,7 @@ pub async fn run(context: &Context, kind: v1::JobKind, node: String, waiting: Wa
     let (schema, action, word) = match kind {
         v1::JobKind::Reboot => ("node.reboot/1", format!("reboot the host of node {node}"), node.as_str()),
         v1::JobKind::Shutdown => ("cluster.shutdown/1", "power off all hosts".into(), "shutdown"),
+        v1::JobKind::Upgrade => ("cluster.upgrade/1", "upgrade one host after another".into(), "upgrade"),
         _ => ("cluster.drill/1", "crash blockd on one node after another".into(), "drill"),
     };
     let request = v1::PlanProcedureRequest { kind: kind.into(), node: node.clone() };
@@ -34,13 +35,15 @@ pub async fn run(context: &Context, kind: v1::JobKind, node: String, waiting: Wa
     follow(context, schema, job, waiting).await
 }
 
-/// Waits until a procedure ends or the cluster shuts down. The rounds of a fire drill are printed as they end.
+/// Waits until a procedure ends or the cluster shuts down. Each host's result is printed when its turn ends.
 pub async fn follow(context: &Context, schema: &str, mut job: v1::Job, waiting: Waiting) -> Result<Output> {
     if waiting.no_wait {
         return Ok(job::started(schema, &job));
     }
     let control = context.control()?.with_timeout(ELECTION_TIMEOUT);
-    let prints_rounds = job.kind() == v1::JobKind::FireDrill && !matches!(context.format, Format::Json);
+    let has_rounds =
+        matches!(job.kind(), v1::JobKind::FireDrill | v1::JobKind::Upgrade | v1::JobKind::Restart);
+    let prints_rounds = has_rounds && !matches!(context.format, Format::Json);
     let mut reminder = Reminder(Some(job.id));
     let mut follower = Follower::default();
     let mut progress = Progress::new();

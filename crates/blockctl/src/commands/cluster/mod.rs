@@ -62,6 +62,18 @@ pub enum Command {
         #[command(flatten)]
         waiting: job::Waiting,
     },
+    /// Upgrade blockd on one host after another, while the guests keep running.
+    ///
+    /// Each host installs the newest signed version from /etc/apt/sources.list.d/blockd.list, and restarts its daemons
+    /// when the cluster can do without it. The job stops at the first problem. Run the command again to continue, or
+    /// to finish the restarts after an installation with apt.
+    ///
+    /// To restart one host without a quorum and without any check, run `systemctl try-restart metad blockd` on it.
+    #[command(after_help = examples!("cluster upgrade --dry-run", "cluster upgrade"))]
+    Upgrade {
+        #[command(flatten)]
+        waiting: job::Waiting,
+    },
     /// Power off the hosts of all nodes.
     ///
     /// Shut down the guests first. When the hosts are switched on again, in any order, the cluster resumes by itself.
@@ -92,6 +104,9 @@ impl Command {
             }
             Command::Drill { waiting } => {
                 procedure::run(context, v1::JobKind::FireDrill, String::new(), waiting).await
+            }
+            Command::Upgrade { waiting } => {
+                procedure::run(context, v1::JobKind::Upgrade, String::new(), waiting).await
             }
             Command::Shutdown => {
                 procedure::run(context, v1::JobKind::Shutdown, String::new(), job::Waiting::default()).await

@@ -122,6 +122,7 @@ fn a_reboot_needs_the_other_nodes_and_ends_only_its_own_maintenance() -> Result<
         assert_eq!(BufReader::new(socket).lines().next().context("no request")??, "reboot");
         assert_eq!(cluster.json("node show n2")?["maintenance"], true);
         cluster.refused("cluster drill --yes", "E3151")?;
+        cluster.refused("cluster upgrade --yes", "E3151")?;
         cluster.kill("n2")?;
         cluster.start("n2")?;
         wait_for(&cluster, &job, "state", "done")?;
