@@ -23,7 +23,7 @@ pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p 
 const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 20] = [
+const FILES: [(&str, &str, u32); 23] = [
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
     ("postrm", "DEBIAN/postrm", 0o755),
@@ -35,6 +35,9 @@ const FILES: [(&str, &str, u32); 20] = [
     ("blockd-power@.service", "lib/systemd/system/blockd-power@.service", 0o644),
     ("blockd-smart.service", "lib/systemd/system/blockd-smart.service", 0o644),
     ("blockd-smart.timer", "lib/systemd/system/blockd-smart.timer", 0o644),
+    ("blockd-upgrade.socket", "lib/systemd/system/blockd-upgrade.socket", 0o644),
+    ("blockd-upgrade@.service", "lib/systemd/system/blockd-upgrade@.service", 0o644),
+    ("upgrade", "usr/libexec/blockd/upgrade", 0o755),
     ("metad.service", "lib/systemd/system/metad.service", 0o644),
     ("blockd-map@.service", "lib/systemd/system/blockd-map@.service", 0o644),
     ("blockd-mapd.socket", "lib/systemd/system/blockd-mapd.socket", 0o644),
@@ -211,7 +214,10 @@ impl Tree {
         fs::write(source.join("debian/control"), "Source: blockd\n\nPackage: blockd\nArchitecture: any\n")?;
         let programs = binaries::PACKAGED.map(|program| self.0.join("usr/bin").join(program));
         let libraries = Command::new("dpkg-shlibdeps").current_dir(source).arg("-O").args(programs).run()?;
+        let about = Command::new(self.0.join("usr/bin/blockd")).arg("--version").run()?;
+        let levels = about.lines().find_map(|line| line.strip_prefix("feature levels: "));
         let control = fs::read_to_string("deploy/debian/control")?
+            .replace("@FEATURE_LEVELS@", levels.context("blockd --version prints no feature levels")?)
             .replace("@VERSION@", version)
             .replace("@ARCHITECTURE@", architecture)
             .replace("@LIBRARIES@", libraries.trim().trim_start_matches("shlibs:Depends="));

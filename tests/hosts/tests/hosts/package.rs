@@ -61,7 +61,7 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
             host.sh("[ $(systemctl is-active metad blockd blockd.socket | grep -c inactive) = 3 ]")?;
             host.sh("systemd-analyze verify --man=no metad.service blockd.service blockd.socket")?;
             host.sh("systemd-analyze verify --man=no blockd-smart.service blockd-smart.timer")?;
-            host.sh("systemd-analyze verify --man=no blockd-backup.service")?;
+            host.sh("systemd-analyze verify --man=no blockd-backup.service blockd-upgrade.socket")?;
             host.sh("zgrep -q EXAMPLES /usr/share/man/man1/blockctl-volume-create.1.gz")?;
             host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
             host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
@@ -151,6 +151,7 @@ fn check_restarts(host: &Host) -> Result<()> {
     host.upload(&hosts::package()?, "/tmp/same.deb")?;
     host.sh("dpkg --install /tmp/same.deb")?;
     wait_for_new(old)?;
+    eventually(120, || host.sh("blockctl events | grep 'restart host.*has ended: done'"))?;
     ensure!(socket()? == first_socket, "the NBD socket was closed");
     Ok(())
 }

@@ -64,11 +64,16 @@
           changed_when: true
           when: blockd_package_host.has_node
 
-        # The package restarts metad and then blockd, and keeps the NBD socket open.
         - name: Install the new package
           ansible.builtin.import_role:
             name: blockd.cluster.blockd_package
             tasks_from: install
+
+        # The cluster does not restart a host that is in maintenance. The NBD socket stays open.
+        - name: Restart the daemons
+          ansible.builtin.command:
+            argv: [/usr/libexec/blockd/upgrade, restart]
+          changed_when: true
 
         - name: Check that no daemon still runs the old program
           ansible.builtin.command:

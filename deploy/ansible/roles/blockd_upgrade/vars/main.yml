@@ -29,4 +29,5 @@ blockd_upgrade_unrelated_warnings:
 # Every upgrade mixes versions for a while.
 blockd_upgrade_accept: >-
   {{ blockd_upgrade_accepted_warnings + blockd_upgrade_unrelated_warnings + ['CLUSTER_VERSIONS_MIXED']
+     + ['RESTART_PENDING']
      + (['METAD_FEW', 'VOLUME_NOT_REPLICATED'] if blockd_upgrade_allow_interruption | bool else []) }}

@@ -98,13 +98,14 @@ pub fn create_policies(admin: &Host) -> Result<()> {
     ctl(admin, "backup create --policy often").map(drop)
 }
 
-/// Takes the steps of the upgrade guide on one host.
+/// Upgrades one host by hand, so that its restart falls between two faults.
 pub fn upgrade(admin: &Host, host: &Host) -> Result<()> {
     let name = host.name();
     note(&format!("Upgrading {name}"))?;
     ctl(admin, &format!("node maintenance on {name}"))?;
     patiently(|| ctl(admin, &format!("node ok-to-stop {name}")))?;
     host.install(&hosts::package()?)?;
+    host.sh("systemctl try-restart metad blockd")?;
     patiently(|| host.check_upgraded())?;
     patiently(|| ctl(admin, &format!("node maintenance off {name}")))?;
     wait_for_recovery(admin)
