@@ -20,6 +20,7 @@ import {
   shutDown,
   startMaintenance,
   undrain,
+  upgrade,
 } from '../tasks/hosts.js';
 import {
   actionColumn,
@@ -37,7 +38,7 @@ import {
 } from '../widgets.js';
 
 /** @typedef {Omit<Api.LinkActivity, 'peer'> & { peer: string }} Link A link with the name of its peer. */
-/** @typedef {Omit<Api.NodeSample, 'links'> & { links: Link[] }} LinkedNode */
+/** @typedef {Omit<Api.NodeSample, 'links'> & { links: Link[], release: Api.HostVersion }} LinkedNode */
 
 const PARENT = ['#/nodes', 'Nodes and drives'];
 /** A drive's latency is highlighted above this, where the default alert fires. */
@@ -51,6 +52,8 @@ export function open({ kind, name, reload }) {
   let nodes;
   /** @type {Api.DriveSample[]} */
   let drives;
+  /** @type {Map<string, Api.HostVersion>} */
+  let versions;
   const findNode = () => nodes.find((node) => node.name === name);
   const findDrive = () => drives.find((drive) => drive.id === name);
 
@@ -59,7 +62,13 @@ export function open({ kind, name, reload }) {
     const names = new Map(sample.nodes.map((node) => [node.id, node.name]));
     /** @param {Api.LinkActivity} link */
     const named = (link) => ({ ...link, peer: names.get(link.peer) ?? `n${link.peer}` });
-    nodes = sample.nodes.map((node) => ({ ...node, io: node.io ?? IDLE, links: node.links.map(named) }));
+    versions = new Map(sample.versions.map((release) => [release.host, release]));
+    nodes = sample.nodes.map((node) => ({
+      ...node,
+      io: node.io ?? IDLE,
+      links: node.links.map(named),
+      release: versions.get(node.name),
+    }));
     // A failed drive reports nothing, but the metadata remembers its disk.
     drives = sample.drives.map((drive) => ({
       ...drive,
@@ -84,12 +93,21 @@ export function open({ kind, name, reload }) {
     !nodes.some((node) => node.name === metad.name) &&
     adminAction('Remove', () => removeHost(metad.name), 'small danger');
 
+  /** @type {Column<Cluster['metads'][number]>[]} */
+  const metadColumns = [
+    ...METAD_COLUMNS,
+    // A witness is listed only here.
+    { title: 'Version', class: 'wide', cell: (metad) => version(versions.get(metad.name)) },
+    actionColumn(removeWitness),
+  ];
+
   const allView = () => [
     heading(
       { title: PARENT[1] },
       adminAction('Add drives', () => addDrives(), 'primary'),
       adminAction('Add host', addHost),
       adminAction('Balance', balance),
+      adminAction('Upgrade', upgrade),
       adminAction('Shut down', shutDown, 'danger'),
     ),
     card(
@@ -106,7 +124,7 @@ export function open({ kind, name, reload }) {
       card(
         'Metadata',
         muted(`This page is from ${state.overview.host}`),
-        table([...METAD_COLUMNS, actionColumn(removeWitness)], state.overview.cluster.metads, (metad) => metad.id),
+        table(metadColumns, state.overview.cluster.metads, (metad) => metad.id),
       ),
     ),
   ];
@@ -127,6 +145,7 @@ export function open({ kind, name, reload }) {
       'section.card.properties',
       facts(
         ['Address', node.data_address],
+        ['Version', version(node.release)],
         node.zone && ['Zone', node.zone],
         ['Space', usage(node.used_bytes, node.capacity_bytes)],
         ['Replicas', format.integer(node.replicas)],
@@ -208,6 +227,11 @@ const driveState = (drive) => [
   drive.errors && h('small', flagged(true, 'has had errors')),
   downFor(drive),
 ];
+/** @param {Api.HostVersion} release */
+const version = (release) => [
+  release?.version || muted(format.NONE),
+  release?.pending && h('small', ` ${release.pending} after a restart`),
+];
 /** @param {LinkedNode} node */
 const resources = (node) => `${node.cpu_cores.toFixed(2)} cores, ${format.bytes(node.memory_bytes)}`;
 /**
@@ -256,6 +280,7 @@ const NODE_COLUMNS = [
     ],
   },
   { title: 'State', cell: nodeState },
+  { title: 'Version', class: 'wide', cell: (node) => version(node.release) },
   { title: 'Space', cell: (node) => usage(node.used_bytes, node.capacity_bytes) },
   { title: 'Replicas', class: 'number wide', cell: (node) => format.integer(node.replicas) },
   { title: 'Guest IOPS', class: 'number wide', cell: ({ io }) => measured(format.totalIops(io), format.iops) },

@@ -331,6 +331,15 @@ export const reboot = task(async (node) => ({
   run: () => request('POST', '/nodes/{node}/reboot', { node }).then(jobDialog),
 }));
 
+export const upgrade = task(async () => ({
+  title: 'Upgrade blockd on all hosts',
+  text: `When ${state.overview.host} has had its turn, log in again. The Jobs page shows the progress.`,
+  fields: effects(...(await get('/upgrade')).effects),
+  confirm: 'upgrade',
+  submit: 'Upgrade',
+  run: () => request('POST', '/upgrade').then(jobDialog),
+}));
+
 export const shutDown = task(async () => ({
   title: 'Shut the cluster down',
   text: 'The dashboard stops too, and cannot switch the hosts on again.',
