@@ -220,11 +220,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        description: "Rolling upgrades under load, by hand and with Ansible",
+        description: "Rolling upgrades under load, from the dashboard, with apt and with Ansible",
         needs_root: true,
         needs: &[Need::Programs, Need::Package, Need::PreviousPackage],
         queue: Queue::Platforms,
-        work: Work::Tests(&["e2e::upgrade::", "hosts::ansible::upgrade::"]),
+        work: Work::Tests(&["e2e::upgrade::", "hosts::upgrade::", "hosts::ansible::upgrade::"]),
     },
     Suite {
         name: "hosts",

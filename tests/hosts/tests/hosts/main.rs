@@ -15,6 +15,7 @@ mod proxmox_setup;
 mod release;
 mod samples;
 mod soak;
+mod upgrade;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Json, eventually};

@@ -2,7 +2,7 @@
 //!
 //! After `cluster init` and the joins, the shell only acts as a guest, breaks a drive and checks results.
 
-mod page;
+pub mod page;
 
 use crate::{read, serial, wait_for_cluster, with_logs, write};
 use anyhow::{Context, Result, ensure};
@@ -12,7 +12,7 @@ use hosts::{Host, Lab, Release};
 use page::Page;
 use std::fs;
 
-const PASSWORD: &str = "correct horse battery";
+pub const PASSWORD: &str = "correct horse battery";
 /// The address of the lab's bridge.
 const MAIL_HOST: &str = "10.77.0.254";
 const MAIL_SERVER: &str = include_str!("../../../../e2e/tests/e2e/monitoring/smtp_server.py");
@@ -78,7 +78,7 @@ fn operate(lab: &Lab, hosts: &[Host], page: &Page) -> Result<()> {
     add_a_member(first, page)
 }
 
-fn accept_invitation(page: &Page, link: &str) -> Result<()> {
+pub fn accept_invitation(page: &Page, link: &str) -> Result<()> {
     page.browser.open(link)?;
     page.browser.fill("//input[@name='repeated']", PASSWORD)?;
     page.inspect("invitation")?;

@@ -1,0 +1,186 @@
+//! Upgrades of three nodes and a witness, between two packages of the current programs.
+
+use crate::dashboard::page::Page;
+use crate::dashboard::{PASSWORD, accept_invitation};
+use crate::guest::Guest;
+use crate::{prepare, wait_for_cluster, with_logs};
+use anyhow::{Context, Result, ensure};
+use e2e::webdriver::ENTER;
+use e2e::{Json, Run, eventually, prerequisites};
+use hosts::{Host, Lab};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+const NODES: usize = 3;
+const SIGNED: &str = "signed-by=/mnt/apt/key.asc";
+
+fn with_cluster(test: impl FnOnce(&Lab, &[Host]) -> Result<()>) -> Result<()> {
+    let lab = Lab::new()?;
+    fs::create_dir(lab.path("apt"))?;
+    let mut all = Vec::new();
+    for number in 1..=4 {
+        let mut host = prepare(&lab, number)?;
+        host.share(&lab.path("apt"), "/mnt/apt");
+        host.boot()?;
+        host.install(&hosts::previous_package()?)?;
+        all.push(host);
+    }
+    with_logs(all, |hosts| {
+        hosts[0].sh(&format!("blockctl cluster init --address {}", hosts[0].address()))?;
+        for (host, options) in hosts[1..].iter().zip(["", "", "--witness"]) {
+            let printed = hosts[0].sh("blockctl node add")?;
+            let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
+            host.sh(&format!("blockctl cluster join {} {options}", token.context("no token was printed")?))?;
+        }
+        for host in &hosts[..NODES] {
+            host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
+        }
+        wait_for_cluster(&hosts[0], 3, 3, 3)?;
+        test(&lab, hosts)
+    })
+}
+
+/// Makes `package` the only one in the APT repository, and signs that with a new key.
+fn publish(lab: &Lab, package: &Path) -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let script = "rm -f ./*; cp \"$0\" blockd.deb
+        gpg --batch --passphrase '' --quick-generate-key test ed25519 sign never
+        gpg --armor --export > key.asc
+        apt-ftparchive packages . > Packages
+        apt-ftparchive release . | gpg --batch --digest-algo SHA512 --clearsign > signed
+        mv signed InRelease; chmod -R a+rX .; gpgconf --kill gpg-agent";
+    let mut shell = Command::new("sh");
+    shell.current_dir(lab.path("apt")).env("GNUPGHOME", home.path());
+    shell.args(["-ec", script]).arg(package).run().map(drop)
+}
+
+fn set_source(host: &Host, options: &str) -> Result<()> {
+    host.sh(&format!("echo 'deb [{options}] file:/mnt/apt ./' > /etc/apt/sources.list.d/blockd.list"))
+        .map(drop)
+}
+
+/// Returns each host's package and processes.
+fn installations(hosts: &[Host]) -> Result<Vec<String>> {
+    hosts
+        .iter()
+        .map(|host| host.sh("dpkg-query -W blockd; systemctl show --property MainPID metad blockd"))
+        .collect()
+}
+
+fn wait_until_upgraded(hosts: &[Host]) -> Result<()> {
+    eventually(900, || {
+        hosts[..NODES].iter().try_for_each(Host::check_upgraded)?;
+        ensure!(hosts[NODES].sh("dpkg-query -W blockd")? == hosts[0].sh("dpkg-query -W blockd")?);
+        hosts[NODES].sh("[ /proc/$(systemctl show --value --property MainPID metad)/exe -ef /usr/bin/metad ]")
+    })?;
+    wait_for_cluster(&hosts[0], 3, 3, 3)
+}
+
+fn check_untrusted_sources(lab: &Lab, hosts: &[Host]) -> Result<()> {
+    let before = installations(hosts)?;
+    let fails_with = |reason: &str| {
+        hosts[0].shell("blockctl cluster upgrade --yes").outcome()?.error_code("E3152")?.mentions(&[reason])
+    };
+    hosts.iter().try_for_each(|host| set_source(host, SIGNED))?;
+    publish(lab, &hosts::package()?)?;
+    // The other hosts may still be fetching when a job fails, and the next job cannot start until they have finished.
+    set_source(&hosts[NODES], &format!("{SIGNED} trusted=yes"))?;
+    eventually(120, || fails_with("no option trusted"))?;
+    set_source(&hosts[NODES], SIGNED)?;
+    fs::write(lab.path("apt/blockd.deb"), "forged")?;
+    eventually(120, || fails_with("Failed to fetch"))?;
+    let signed = lab.path("apt/InRelease");
+    fs::write(&signed, fs::read_to_string(&signed)?.replace("Date:", "date:"))?;
+    eventually(120, || fails_with("is not signed"))?;
+    ensure!(installations(hosts)? == before, "a failed download has changed a host");
+    Ok(())
+}
+
+#[test]
+#[ignore = "boots hosts, and needs Chromium"]
+fn the_dashboard_upgrades_under_load_but_only_to_a_signed_and_newer_version() -> Result<()> {
+    prerequisites::require(&["apt-ftparchive", "chromedriver", "chromium", "curl", "gpg", "npm"])?;
+    with_cluster(|lab, hosts| {
+        check_untrusted_sources(lab, hosts)?;
+        publish(lab, &hosts::package()?)?;
+        let guests = hosts[..NODES].iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
+        eventually(120, || hosts[0].sh("blockctl cluster upgrade --dry-run"))?;
+
+        let page = Page::start(lab)?;
+        let site = format!("https://{}:7443/", hosts[0].address());
+        let invitation = hosts[0].blockctl("user invite ann --role admin")?;
+        accept_invitation(&page, &format!("{site}{}", invitation.string("path")?.trim_start_matches('/')))?;
+        page.browser.visit("nodes")?;
+        page.browser.wait_for(&format!(
+            "//tr[contains(., 'node04')][contains(., '{}')]",
+            env!("CARGO_PKG_VERSION")
+        ))?;
+        page.press("Upgrade")?;
+        page.fill(&[("confirm", "upgrade")])?;
+        page.inspect("dialog-upgrade")?;
+        page.submit("continues if you close")?;
+        wait_until_upgraded(hosts)?;
+        eventually(120, || hosts[0].sh("blockctl events | grep 'upgrade cluster) has ended: done'"))?;
+        guests.into_iter().try_for_each(|guest| guest.finish().map(drop))?;
+        page.browser.open(&site)?;
+        page.browser.fill("//input[@name='name']", "ann")?;
+        page.browser.fill("//input[@name='password']", &format!("{PASSWORD}{ENTER}"))?;
+        page.browser.wait_for("//main//section")?;
+        page.tour("upgraded", "nodes jobs")?;
+
+        let before = installations(hosts)?;
+        publish(lab, &hosts::previous_package()?)?;
+        let pin = "Package: blockd\nPin: version *~previous\nPin-Priority: 1001";
+        for host in hosts {
+            host.sh(&format!("echo '{pin}' > /etc/apt/preferences"))?;
+        }
+        let report = eventually(120, || hosts[0].sh("blockctl cluster upgrade --yes"))?;
+        ensure!(report.contains("node01: needs no restart") && installations(hosts)? == before, "{report}");
+        page.finish("no request may be denied")
+    })
+}
+
+#[test]
+#[ignore = "boots hosts"]
+fn hosts_take_turns_after_apt_and_one_restarts_without_a_quorum() -> Result<()> {
+    with_cluster(|_, hosts| {
+        let guests = hosts[..NODES].iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
+        // This makes all hosts ready at the same instant, however long each installation takes.
+        hosts[0].sh("blockctl node maintenance on")?;
+        hosts.iter().try_for_each(|host| host.install(&hosts::package()?))?;
+        eventually(120, || {
+            let status = hosts[0].blockctl("status")?.to_string();
+            ensure!(
+                status.contains("RESTART_PENDING") && status.contains("host node01 is in maintenance"),
+                "{status}"
+            );
+            Ok(())
+        })?;
+        ensure!(hosts[..NODES].iter().all(|host| host.check_upgraded().is_err()), "apt has restarted a host");
+        hosts[0].sh("blockctl node maintenance off")?;
+        wait_until_upgraded(hosts)?;
+        eventually(120, || hosts[0].sh("blockctl events | grep 'restart host node04) has ended: done'"))?;
+        guests.into_iter().try_for_each(|guest| guest.finish().map(drop))?;
+
+        // The hosts share this machine's monotonic clock.
+        let mut outages = Vec::new();
+        for host in &hosts[..NODES] {
+            let time = |unit: &str, event: &str| -> Result<u64> {
+                Ok(host
+                    .sh(&format!("systemctl show --value --property {event}TimestampMonotonic {unit}"))?
+                    .parse()?)
+            };
+            outages.push((time("metad", "ActiveExit")?, time("blockd", "ActiveEnter")?));
+        }
+        outages.sort_unstable();
+        ensure!(outages.windows(2).all(|pair| pair[0].1 < pair[1].0), "restarts overlap: {outages:?}");
+
+        hosts[1..].iter().try_for_each(|host| host.sh("systemctl stop metad").map(drop))?;
+        hosts[0].upload(&hosts::package()?, "/tmp/same.deb")?;
+        hosts[0].sh("dpkg --install /tmp/same.deb; test -e /run/blockd-upgrade/pending-blockd")?;
+        hosts[0].sh("systemctl try-restart metad blockd; ! ls /run/blockd-upgrade/pending-*")?;
+        hosts[1..].iter().try_for_each(|host| host.sh("systemctl start metad").map(drop))?;
+        wait_until_upgraded(hosts)
+    })
+}
