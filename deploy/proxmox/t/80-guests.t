@@ -130,8 +130,7 @@ subtest 'another cluster is refused until it takes the volumes over' => sub {
     is_deeply(labels($disk), $labels, 'the labels stay');
 
     my $own = alloc(830);
-    ctl("volume set $_ rewind=1h") for $disk, $own;
-    is_deeply(ctl("volume show $own")->{rewind}->{members}, [$own], 'separate rewind groups');
+    isnt(ctl("volume show $own")->{guest}, ctl("volume show $disk")->{guest}, 'separate guests');
 
     my ($remedy) = error_of { activate($disk) } =~ /'blockctl (.*)'/;
     ctl($remedy);

@@ -343,12 +343,18 @@ sub get_identity($class, $scfg, $storeid, @) {
 
 # Volumes
 
+# Returns the prefix of each blockd storage, by its ID. This is not part of the storage API.
+sub prefixes($class) {
+    my $storages = PVE::Storage::config()->{ids};
+    my @ids = grep { $storages->{$_}->{type} eq 'blockd' } keys %$storages;
+    return { map { $_ => prefix($storages->{$_}) } @ids };
+}
+
 # For blockd-pve-labels.service, and not part of the storage API. Returns a message for each failure.
 sub update_labels($class) {
-    my $storages = PVE::Storage::config()->{ids};
-    my @ids = grep { $storages->{$_}->{type} eq 'blockd' } keys %$storages or return;
-    my %prefixes = map { $_ => prefix($storages->{$_}) } @ids;
-    return PVE::Storage::Custom::Blockd::Labels::update_all(\%prefixes);
+    my $prefixes = $class->prefixes();
+    return if !%$prefixes;
+    return PVE::Storage::Custom::Blockd::Labels::update_all($prefixes);
 }
 
 sub parse_volname($class, $volname, @) {

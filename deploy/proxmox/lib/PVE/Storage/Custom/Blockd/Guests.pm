@@ -12,21 +12,22 @@ use PVE::INotify;
 
 our $NODES_DIR = '/etc/pve/nodes';
 
-my $DRIVE_KEY = qr/^(?:(?:ide|sata|scsi|virtio|efidisk|tpmstate|mp)\d+|rootfs)\z/;
+our $DRIVE_KEY = qr/^(?:(?:ide|sata|scsi|virtio|efidisk|tpmstate|mp)\d+|rootfs)\z/;
 
 # Returns the volume ID or the path in the setting of a drive.
-my sub source($setting) {
+sub source($setting) {
     return ($setting =~ /(?:^|,)(?:file=|volume=)?([^,=]+)(?:,|\z)/)[0] // '';
 }
 
-# Returns the entries config and volids of a guest. See list().
+# Returns the entries config, lines and volids of a guest. See list().
 my sub read_config($file) {
-    my (%config, %volids, $in_section);
-    my @entries = (config => \%config, volids => \%volids);
+    my (%config, @lines, %volids, $in_section);
+    my @entries = (config => \%config, lines => \@lines, volids => \%volids);
     # The guest may have been moved or deleted meanwhile.
     open(my $handle, '<', $file) or return $!{ENOENT} ? @entries : die "cannot read $file: $!\n";
     while (defined(my $line = <$handle>)) {
         $in_section = 1 if $line =~ /^\[/;
+        push @lines, $line =~ s/\n\z//r if !$in_section && $line =~ /\S/;
         my ($key, $value) = $line =~ /^([a-z][\w-]*):\s*(.*?)\s*$/ or next;
         $config{$key} = $value if !$in_section;
         $volids{ source($value) } = 1 if $key =~ $DRIVE_KEY || $key eq 'vmstate';
@@ -34,10 +35,11 @@ my sub read_config($file) {
     return @entries;
 }
 
-# Returns the guests of one node, or of all nodes, as hashes with the keys id, node, is_vm, is_local
-# and these:
+# Returns the guests of one node, or of all nodes, as hashes with the keys id, node, file, is_vm,
+# is_local and these:
 #
 #   config  the current settings, without snapshots and pending changes
+#   lines   the same part of the file as it is, including the notes
 #   volids  the set of its volumes, including those of snapshots and pending changes. Unused disks
 #           are left out, because 'qm disk rescan' adds any volume that has a matching name
 sub list($node = '*') {
@@ -47,6 +49,7 @@ sub list($node = '*') {
         push @guests, {
             id => $id,
             node => $owner,
+            file => $file,
             is_vm => $type eq 'qemu-server',
             is_local => $owner eq PVE::INotify::nodename(),
             read_config($file),

@@ -17,7 +17,8 @@ use PVE::Storage::Custom::Blockd::Guests;
 
 our $PVE_DIR = '/etc/pve';
 
-my sub read_file($file) {
+# Returns the contents of a file, or undef if it does not exist.
+sub read_file($file) {
     open(my $handle, '<', $file) or return $!{ENOENT} ? undef : die "cannot read $file: $!\n";
     local $/;
     return scalar(<$handle>) // die "cannot read $file: $!\n";
