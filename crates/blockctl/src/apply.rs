@@ -6,10 +6,10 @@ use admin::apply::{self, Input, Plan};
 
 /// Create and change the objects that a YAML file describes.
 ///
-/// These are pools, policies, classes, projects, volumes, tiers and rules.
+/// These are pools, plans, classes, projects, volumes, tiers and rules.
 /// Objects that the file does not mention stay as they are, and nothing is ever deleted or shrunk. With `--dry-run`,
-/// the command shows the difference between the cluster and the file. Lowering a volume's redundancy, detaching a
-/// policy and letting an existing volume expire need confirmation. `config export` shows the format.
+/// the command shows the difference between the cluster and the file. Lowering a volume's redundancy, shortening a
+/// plan and letting an existing volume expire need confirmation. `config export` shows the format.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "apply -f storage.yaml --dry-run",
@@ -29,7 +29,7 @@ pub struct Apply {
 pub enum ConfigCommand {
     #[command(flatten)]
     Settings(crate::commands::cluster::Config),
-    /// Print the pools, policies, classes, projects and volumes as a file for `apply`.
+    /// Print the pools, plans, classes, projects and volumes as a file for `apply`.
     ///
     /// The file has no data and no snapshots, so it is not a backup.
     #[command(after_help = examples!("config export > storage.yaml"))]

@@ -31,10 +31,10 @@ pub async fn run(metad_socket: &str, repository: &str) -> Result<(), Box<dyn Err
     let copy = cluster.restore_backup(repository, &backup.id, copy).await?;
     assert_eq!((copy.size, copy.labels["restored"].as_str()), (32 * MIB, "yes"));
 
-    let points = cluster.list_restore_points("survey").await?.points;
-    assert!(points.iter().any(|point| point.name == backup.id && point.latest));
-    let recovered = cluster.recover_volume("survey", "latest-backup", Some("survey-check")).await?;
-    cluster.delete_volume(&recovered.volume).await?;
+    let points = cluster.timeline("survey").await?.points;
+    assert!(points.iter().any(|point| point.id == backup.id && point.problem.is_empty()));
+    let recovered = cluster.restore_guest("survey", "latest-backup", Some("survey-check")).await?;
+    cluster.delete_volume(&recovered.disks[0].volume).await?;
 
     cluster.set_tier(TierLevel::Hot, "default", None, 0.10).await?;
     cluster.set_tier(TierLevel::Cold, repository, None, 0.01).await?;

@@ -4278,6 +4278,78 @@ impl ::prost::Name for BackupSlot {
         "/blockd.stored.BackupSlot".into()
     }
 }
+/// A part of a volume's history. It lasts from the view in its key until the volume's next period.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RecordPeriod {
+    /// The number of the newest record that had listed the volume when the period began.
+    #[prost(uint64, required, tag = "1")]
+    pub record: u64,
+    /// Whether the guest no longer had the volume as a disk.
+    #[prost(bool, required, tag = "2")]
+    pub is_detached: bool,
+}
+impl ::prost::Name for RecordPeriod {
+    const NAME: &'static str = "RecordPeriod";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecordPeriod".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecordPeriod".into()
+    }
+}
+/// The key of a `RecordPeriod`.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RecordPeriodId {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub start: ViewId,
+}
+impl ::prost::Name for RecordPeriodId {
+    const NAME: &'static str = "RecordPeriodId";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecordPeriodId".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecordPeriodId".into()
+    }
+}
+/// Stores a guest as its host has reported it, unless that is already its newest record.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestReport {
+    #[prost(message, required, tag = "1")]
+    pub record: ::schema::rows::GuestRecord,
+}
+impl ::prost::Name for GuestReport {
+    const NAME: &'static str = "GuestReport";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.GuestReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.GuestReport".into()
+    }
+}
+/// Removes periods that have ended and contain no view, and records that have no period.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestRecordsDrop {
+    #[prost(message, repeated, tag = "1")]
+    pub periods: ::prost::alloc::vec::Vec<RecordPeriodId>,
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub records: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for GuestRecordsDrop {
+    const NAME: &'static str = "GuestRecordsDrop";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.GuestRecordsDrop".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.GuestRecordsDrop".into()
+    }
+}
 /// The class, the properties and the labels of one volume.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeConfig {
@@ -4488,9 +4560,6 @@ pub struct VolumeCreate {
     /// Its lifetime in milliseconds.
     #[prost(uint64, optional, tag = "8")]
     pub expires_after_ms: ::core::option::Option<u64>,
-    /// The name of the snapshot policy to attach.
-    #[prost(string, optional, tag = "9")]
-    pub policy: ::core::option::Option<::prost::alloc::string::String>,
     /// Its data key, if it is encrypted.
     #[prost(message, optional, tag = "10")]
     pub key: ::core::option::Option<::proto::keys::WrappedKey>,
@@ -4726,41 +4795,6 @@ impl ::prost::Name for ForkPoint {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.ForkPoint".into()
-    }
-}
-/// Creates several clones, either all of them or none. The result is a `v1.ClonedVolumes`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClonesCreate {
-    #[prost(message, repeated, tag = "1")]
-    pub clones: ::prost::alloc::vec::Vec<NamedClone>,
-}
-impl ::prost::Name for ClonesCreate {
-    const NAME: &'static str = "ClonesCreate";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ClonesCreate".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ClonesCreate".into()
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NamedClone {
-    /// The name of the source, as the caller knows it.
-    #[prost(string, required, tag = "1")]
-    pub source: ::prost::alloc::string::String,
-    /// Its parent must not be a fork point, because a clone uses that up.
-    #[prost(message, required, tag = "2")]
-    pub create: VolumeCreate,
-}
-impl ::prost::Name for NamedClone {
-    const NAME: &'static str = "NamedClone";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.NamedClone".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.NamedClone".into()
     }
 }
 /// Removes a hidden snapshot that no clone was created from.
@@ -5171,6 +5205,83 @@ impl ::prost::Name for KeyErase {
         "/blockd.stored.KeyErase".into()
     }
 }
+/// The protection of one volume. It stays as it is while the volume is in the trash.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct PlanAssignment {
+    /// The plan of its guest.
+    #[prost(string, optional, tag = "1")]
+    pub plan: ::core::option::Option<::prost::alloc::string::String>,
+    /// For how many milliseconds that plan keeps each minute, or 0.
+    #[prost(uint64, required, tag = "2")]
+    pub window_ms: u64,
+    /// A longer window that the volume has lost without a confirmation.
+    #[prost(message, optional, tag = "3")]
+    pub former: ::core::option::Option<FormerWindow>,
+    /// Whether its backups have ended as a side effect of another change.
+    #[prost(bool, required, tag = "4")]
+    pub has_lost_backups: bool,
+}
+impl ::prost::Name for PlanAssignment {
+    const NAME: &'static str = "PlanAssignment";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.PlanAssignment".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.PlanAssignment".into()
+    }
+}
+/// A rewind window that lasts until the points that were recorded under it have expired.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct FormerWindow {
+    /// In milliseconds.
+    #[prost(uint64, required, tag = "1")]
+    pub window_ms: u64,
+    /// The volume's head when it lost the window. Those points precede it.
+    #[prost(message, required, tag = "2")]
+    pub head: ViewId,
+}
+impl ::prost::Name for FormerWindow {
+    const NAME: &'static str = "FormerWindow";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.FormerWindow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.FormerWindow".into()
+    }
+}
+/// Sets or deletes a plan together with its schedules, and reassigns the volumes. The result is a `v1.Committed`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlanChange {
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Unset to delete the plan.
+    #[prost(message, optional, tag = "2")]
+    pub spec: ::core::option::Option<::schema::v1::PlanSpec>,
+    /// The hash of the plans from which the proposer has computed the losses.
+    #[prost(uint64, required, tag = "3")]
+    pub plans_hash: u64,
+    /// The schedule of its snapshots, if it takes any.
+    #[prost(message, optional, tag = "4")]
+    pub snapshots: ::core::option::Option<::schema::rows::ScheduleRow>,
+    /// Replaces its backup policies, and has the event and the response.
+    #[prost(message, required, tag = "5")]
+    pub backups: BackupChange,
+    /// The volumes whose new window also applies to their existing points.
+    #[prost(message, required, tag = "6")]
+    pub shortened: ::proto::SortedSet<::proto::VolumeId>,
+}
+impl ::prost::Name for PlanChange {
+    const NAME: &'static str = "PlanChange";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.PlanChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.PlanChange".into()
+    }
+}
 /// The hosts that may use a volume.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Publication {
@@ -5558,7 +5669,7 @@ impl ::prost::Name for RecordHistory {
         "/blockd.stored.RecordHistory".into()
     }
 }
-/// The action of a schedule that is a snapshot policy. The schedule's name is the prefix of the snapshots' names.
+/// The action of a schedule that takes a plan's snapshots. It has the plan's name, which is the prefix of the snapshots' names.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct TakeSnapshots {
     /// The number of snapshots per volume that the policy retains in the steady state.
@@ -5698,105 +5809,8 @@ impl ::prost::Name for SnapshotLabel {
         "/blockd.stored.SnapshotLabel".into()
     }
 }
-/// Creates a snapshot policy.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PolicyCreate {
-    #[prost(string, required, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "2")]
-    pub schedules: ::prost::alloc::vec::Vec<::schedule::Schedule>,
-    #[prost(uint64, required, tag = "3")]
-    pub jitter_ms: u64,
-    #[prost(message, required, tag = "4")]
-    pub retention: ::schedule::Retention,
-    /// The number of snapshots per volume retained in the steady state, computed by the proposer.
-    #[prost(uint64, required, tag = "5")]
-    pub max_snapshots: u64,
-}
-impl ::prost::Name for PolicyCreate {
-    const NAME: &'static str = "PolicyCreate";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.PolicyCreate".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.PolicyCreate".into()
-    }
-}
-/// Deletes a policy that is attached to no live volume.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct PolicyDelete {
-    #[prost(message, required, tag = "1")]
-    pub policy: ::proto::ScheduleId,
-}
-impl ::prost::Name for PolicyDelete {
-    const NAME: &'static str = "PolicyDelete";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.PolicyDelete".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.PolicyDelete".into()
-    }
-}
-/// Attaches a policy to a volume.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct PolicyAttach {
-    #[prost(message, required, tag = "1")]
-    pub policy: ::proto::ScheduleId,
-    #[prost(message, required, tag = "2")]
-    pub volume: ::proto::VolumeId,
-}
-impl ::prost::Name for PolicyAttach {
-    const NAME: &'static str = "PolicyAttach";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.PolicyAttach".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.PolicyAttach".into()
-    }
-}
-/// Attaches a policy to a volume in place of others, or else changes nothing.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PolicyReplace {
-    #[prost(message, required, tag = "1")]
-    pub policy: ::proto::ScheduleId,
-    #[prost(message, required, tag = "2")]
-    pub volume: ::proto::VolumeId,
-    /// The policies to detach, if the volume has them.
-    #[prost(message, repeated, tag = "3")]
-    pub replaced: ::prost::alloc::vec::Vec<::proto::ScheduleId>,
-}
-impl ::prost::Name for PolicyReplace {
-    const NAME: &'static str = "PolicyReplace";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.PolicyReplace".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.PolicyReplace".into()
-    }
-}
-/// Detaches a policy from a volume. Its snapshots remain.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct PolicyDetach {
-    #[prost(message, required, tag = "1")]
-    pub policy: ::proto::ScheduleId,
-    #[prost(message, required, tag = "2")]
-    pub volume: ::proto::VolumeId,
-}
-impl ::prost::Name for PolicyDetach {
-    const NAME: &'static str = "PolicyDetach";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.PolicyDetach".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.PolicyDetach".into()
-    }
-}
-/// Takes a policy's snapshots for a slot, at one instant. Refused unless the slot is later than each volume's last.
+/// Takes a policy's snapshots for a slot, at one instant. Refused unless the items are all disks of a guest, and the
+/// slot is still due for one of them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PolicyRun {
     #[prost(message, required, tag = "1")]
@@ -5865,30 +5879,84 @@ impl ::prost::Name for StartLifecycle {
         "/blockd.stored.StartLifecycle".into()
     }
 }
-/// The `JobRow.work` of a recovery. It has either `snapshot` or `backup`. The result is a `v1.VolumeRecovered`.
+/// A volume whose place a restore has given to another.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplacedDisk {
+    /// The restore.
+    #[prost(message, required, tag = "1")]
+    pub job: ::proto::JobId,
+    #[prost(uint64, required, tag = "2")]
+    pub replaced_ms: u64,
+    /// The name and the owner of its former guest.
+    #[prost(string, required, tag = "3")]
+    pub guest: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "4")]
+    pub owner: ::core::option::Option<::prost::alloc::string::String>,
+    /// Its former slot, or empty.
+    #[prost(string, required, tag = "5")]
+    pub slot: ::prost::alloc::string::String,
+    /// Its former name.
+    #[prost(string, required, tag = "6")]
+    pub name: ::prost::alloc::string::String,
+    /// The name that the restore gave it. Under any other, it is an ordinary volume.
+    #[prost(string, required, tag = "7")]
+    pub kept_as: ::prost::alloc::string::String,
+    /// The branches that all disks of the guest had, including those that stayed in their places.
+    #[prost(message, repeated, tag = "8")]
+    pub branches: ::prost::alloc::vec::Vec<::proto::BranchId>,
+}
+impl ::prost::Name for ReplacedDisk {
+    const NAME: &'static str = "ReplacedDisk";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ReplacedDisk".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ReplacedDisk".into()
+    }
+}
+/// Shared by the volumes that have been the same disk, one after the other.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct DiskIdentity {
+    /// As in `rows.CatalogEntry`, for the first of them.
+    #[prost(string, required, tag = "1")]
+    pub lineage: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DiskIdentity {
+    const NAME: &'static str = "DiskIdentity";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DiskIdentity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DiskIdentity".into()
+    }
+}
+/// The `JobRow.work` of a restore. Its steps keep it current. The result is a `v1.GuestRestored`.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverJob {
-    /// The name that the restored contents get.
+    /// The name of the guest that gets the restored state.
     #[prost(string, required, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The name of the volume to which the point belongs.
+    /// The name of the guest or the disk to which the point belongs.
     #[prost(string, required, tag = "2")]
     pub source: ::prost::alloc::string::String,
-    #[prost(message, required, tag = "3")]
-    pub point: ::schema::v1::RestorePoint,
-    #[prost(message, optional, tag = "4")]
-    pub snapshot: ::core::option::Option<ViewId>,
-    #[prost(message, optional, tag = "5")]
-    pub backup: ::core::option::Option<::schema::rows::CatalogEntry>,
-    /// The volume that has `name` at the start, if there is one.
-    #[prost(message, optional, tag = "6")]
-    pub replaced: ::core::option::Option<ReplacedVolume>,
-    /// If a snapshot replaces its contents, the ID of the safety snapshot.
+    /// The ID of the point.
+    #[prost(string, required, tag = "3")]
+    pub point: ::prost::alloc::string::String,
+    #[prost(bool, required, tag = "4")]
+    pub copy: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub disks: ::prost::alloc::vec::Vec<RecoverDisk>,
+    /// The volumes that must stay unused and unchanged until the contents are in place.
+    #[prost(message, repeated, tag = "6")]
+    pub guarded: ::prost::alloc::vec::Vec<GuardedVolume>,
+    /// Gives the safety snapshots their name and their IDs.
     #[prost(message, required, tag = "7")]
     pub safety_id: ::proto::SnapshotId,
-    /// If a backup replaces its contents, the name of the new volume until the swap.
-    #[prost(string, optional, tag = "8")]
-    pub temporary_name: ::core::option::Option<::prost::alloc::string::String>,
+    /// The model for the steps that a host of Proxmox VE takes, if there are any.
+    #[prost(message, optional, tag = "8")]
+    pub guest: ::core::option::Option<::schema::rows::GuestWork>,
 }
 impl ::prost::Name for RecoverJob {
     const NAME: &'static str = "RecoverJob";
@@ -5900,9 +5968,65 @@ impl ::prost::Name for RecoverJob {
         "/blockd.stored.RecoverJob".into()
     }
 }
-/// A volume at the start of its recovery.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct ReplacedVolume {
+/// One disk of the point.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverDisk {
+    /// The name that it gets. Empty until Proxmox VE has chosen that of a copy.
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its slot, or empty.
+    #[prost(string, required, tag = "2")]
+    pub slot: ::prost::alloc::string::String,
+    #[prost(uint64, required, tag = "3")]
+    pub size: u64,
+    #[prost(enumeration = "DiskRoute", required, tag = "4")]
+    pub route: i32,
+    /// The volume that has the contents. Unset until a backup has been read.
+    #[prost(message, optional, tag = "5")]
+    pub volume: ::core::option::Option<::proto::VolumeId>,
+    /// The name of that volume before the switch.
+    #[prost(string, required, tag = "6")]
+    pub source: ::prost::alloc::string::String,
+    /// The snapshot or the minute that has yet to be cloned or rolled back to.
+    #[prost(message, optional, tag = "7")]
+    pub view: ::core::option::Option<ViewId>,
+    #[prost(message, optional, tag = "8")]
+    pub backup: ::core::option::Option<::schema::rows::CatalogEntry>,
+    /// The work that reads the backup, as the caller was allowed to start it.
+    #[prost(message, optional, tag = "9")]
+    pub restore: ::core::option::Option<::schema::rows::RestoreWork>,
+    /// The task with that work, until its volume is taken over.
+    #[prost(message, optional, tag = "10")]
+    pub task: ::core::option::Option<::proto::JobId>,
+    /// The volume that has `name` at the start. It may be `volume` itself.
+    #[prost(message, optional, tag = "11")]
+    pub occupant: ::core::option::Option<::proto::VolumeId>,
+    /// The labels that tie it to its guest.
+    #[prost(btree_map = "string, string", tag = "12")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Whether it also keeps such labels of its own.
+    #[prost(bool, required, tag = "13")]
+    pub keeps_labels: bool,
+    /// The data key for a clone. It must not outlast the job, or erasing the clone would not destroy it.
+    #[prost(message, optional, tag = "14")]
+    pub key: ::core::option::Option<::proto::keys::WrappedKey>,
+}
+impl ::prost::Name for RecoverDisk {
+    const NAME: &'static str = "RecoverDisk";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecoverDisk".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecoverDisk".into()
+    }
+}
+/// A volume as the restore has found it.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct GuardedVolume {
     #[prost(message, required, tag = "1")]
     pub volume: ::proto::VolumeId,
     #[prost(message, required, tag = "2")]
@@ -5910,36 +6034,46 @@ pub struct ReplacedVolume {
     /// A guest with a later epoch has opened the volume since.
     #[prost(message, required, tag = "3")]
     pub epoch: ::proto::Epoch,
+    #[prost(string, required, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    /// The generation of its safety snapshot.
+    #[prost(message, optional, tag = "5")]
+    pub safety: ::core::option::Option<::proto::Generation>,
 }
-impl ::prost::Name for ReplacedVolume {
-    const NAME: &'static str = "ReplacedVolume";
+impl ::prost::Name for GuardedVolume {
+    const NAME: &'static str = "GuardedVolume";
     const PACKAGE: &'static str = "blockd.stored";
     fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ReplacedVolume".into()
+        "blockd.stored.GuardedVolume".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ReplacedVolume".into()
+        "/blockd.stored.GuardedVolume".into()
     }
 }
-/// The `JobRow.checkpoint` of a recovery.
+/// The `JobRow.checkpoint` of a restore.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct RecoverProgress {
     #[prost(enumeration = "RecoverStage", required, tag = "1")]
     pub stage: i32,
-    /// The generation of the safety snapshot in the replaced branch.
+    /// The first and the latest task with a `rows.GuestWork`.
     #[prost(message, optional, tag = "2")]
-    pub safety: ::core::option::Option<::proto::Generation>,
-    /// The task that restores the backup.
+    pub prepare: ::core::option::Option<::proto::JobId>,
     #[prost(message, optional, tag = "3")]
-    pub restore: ::core::option::Option<::proto::JobId>,
-    /// Set once the restored contents are complete.
-    #[prost(message, optional, tag = "4")]
-    pub restored: ::core::option::Option<RestoredVolume>,
-    /// As in `v1.VolumeRecovered`.
+    pub task: ::core::option::Option<::proto::JobId>,
+    /// The number of disks that have passed their verification.
+    #[prost(uint32, required, tag = "4")]
+    pub verified: u32,
+    /// As in `v1.GuestRestored`.
     #[prost(string, optional, tag = "5")]
     pub previous: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "6")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether all disks have their names.
+    #[prost(bool, required, tag = "7")]
+    pub is_switched: bool,
+    /// The error with which the job ends, once the guest is unlocked.
+    #[prost(message, optional, tag = "8")]
+    pub failure: ::core::option::Option<::schema::v1::ErrorDetail>,
 }
 impl ::prost::Name for RecoverProgress {
     const NAME: &'static str = "RecoverProgress";
@@ -5951,35 +6085,16 @@ impl ::prost::Name for RecoverProgress {
         "/blockd.stored.RecoverProgress".into()
     }
 }
-/// The location of the restored contents.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct RestoredVolume {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub branch: ::proto::BranchId,
-}
-impl ::prost::Name for RestoredVolume {
-    const NAME: &'static str = "RestoredVolume";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.RestoredVolume".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.RestoredVolume".into()
-    }
-}
-/// Starts a recovery. The result is a `JobStarted`.
+/// Starts a restore. The result is a `JobStarted`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverStart {
     #[prost(message, required, tag = "1")]
     pub work: RecoverJob,
-    /// Creates the clone, if a snapshot is restored under a new name.
-    #[prost(message, optional, tag = "2")]
-    pub create: ::core::option::Option<VolumeCreate>,
-    /// Queues the restore of a backup.
-    #[prost(message, optional, tag = "3")]
-    pub restore: ::core::option::Option<BackupChange>,
+    /// As in `RecoverStep`, if the restore begins with the switch.
+    #[prost(message, repeated, tag = "2")]
+    pub clones: ::prost::alloc::vec::Vec<VolumeCreate>,
+    #[prost(string, repeated, tag = "3")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for RecoverStart {
     const NAME: &'static str = "RecoverStart";
@@ -5991,7 +6106,7 @@ impl ::prost::Name for RecoverStart {
         "/blockd.stored.RecoverStart".into()
     }
 }
-/// Takes the next step of a recovery. If the step is impossible, the job fails.
+/// Takes the next step of a restore. If the step is impossible, the job fails.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverStep {
     #[prost(message, required, tag = "1")]
@@ -5999,12 +6114,15 @@ pub struct RecoverStep {
     /// The version of the job's row that the leader saw. With any other, the command has no effect.
     #[prost(uint64, required, tag = "2")]
     pub version: u64,
-    /// For a rollback, the placement of the new branch. Otherwise empty.
-    #[prost(message, required, tag = "3")]
-    pub plan: crate::core::placement::plan::Plan,
-    /// Ends the job with this error instead.
+    /// For a rollback, the placement of each new branch.
+    #[prost(message, repeated, tag = "3")]
+    pub plans: ::prost::alloc::vec::Vec<crate::core::placement::plan::Plan>,
+    /// Fails the job with this error instead.
     #[prost(message, optional, tag = "4")]
     pub failure: ::core::option::Option<::schema::v1::ErrorDetail>,
+    /// For the switch, the clones.
+    #[prost(message, repeated, tag = "5")]
+    pub clones: ::prost::alloc::vec::Vec<VolumeCreate>,
 }
 impl ::prost::Name for RecoverStep {
     const NAME: &'static str = "RecoverStep";
@@ -6016,18 +6134,63 @@ impl ::prost::Name for RecoverStep {
         "/blockd.stored.RecoverStep".into()
     }
 }
-/// The effect of a recovery's next step.
+/// How the contents of a disk get their name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DiskRoute {
+    /// The volume has it already.
+    Stay = 0,
+    /// The volume is renamed, or taken out of the trash.
+    Move = 1,
+    /// A clone gets it.
+    Clone = 2,
+}
+impl DiskRoute {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Stay => "DISK_ROUTE_STAY",
+            Self::Move => "DISK_ROUTE_MOVE",
+            Self::Clone => "DISK_ROUTE_CLONE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DISK_ROUTE_STAY" => Some(Self::Stay),
+            "DISK_ROUTE_MOVE" => Some(Self::Move),
+            "DISK_ROUTE_CLONE" => Some(Self::Clone),
+            _ => None,
+        }
+    }
+}
+/// The effect of a restore's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum RecoverStage {
-    /// Begins the safety snapshot.
-    Save = 0,
-    /// Rolls the volume back, once that snapshot is sealed.
-    RollBack = 1,
-    /// Takes the new volume over, once its restore has ended.
-    Restore = 2,
-    /// Puts the restored contents into service, once the leader has seen them pass their verification.
-    Verify = 3,
+    /// Takes over the names that Proxmox VE has chosen, once it has locked the guest.
+    Prepare = 0,
+    /// Takes over the volumes whose backups have been read.
+    Restore = 1,
+    /// Counts the next of them, once the leader has seen it pass its verification.
+    Verify = 2,
+    /// Begins the safety snapshots of the guarded volumes that have none.
+    Save = 3,
+    /// Gives all disks their names.
+    Switch = 4,
+    /// Rolls the disks back, once the safety snapshots are sealed.
+    RollBack = 5,
+    /// Ends the job or has the configuration written, once the disks can be opened.
+    Ready = 6,
+    /// Ends the job, once the configuration is written.
+    Finish = 7,
+    /// After a failure, has the guest unlocked, once the previous task has ended.
+    Abort = 8,
+    /// Ends the failed job, once the guest is unlocked.
+    Fail = 9,
 }
 impl RecoverStage {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -6036,19 +6199,31 @@ impl RecoverStage {
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Save => "RECOVER_STAGE_SAVE",
-            Self::RollBack => "RECOVER_STAGE_ROLL_BACK",
+            Self::Prepare => "RECOVER_STAGE_PREPARE",
             Self::Restore => "RECOVER_STAGE_RESTORE",
             Self::Verify => "RECOVER_STAGE_VERIFY",
+            Self::Save => "RECOVER_STAGE_SAVE",
+            Self::Switch => "RECOVER_STAGE_SWITCH",
+            Self::RollBack => "RECOVER_STAGE_ROLL_BACK",
+            Self::Ready => "RECOVER_STAGE_READY",
+            Self::Finish => "RECOVER_STAGE_FINISH",
+            Self::Abort => "RECOVER_STAGE_ABORT",
+            Self::Fail => "RECOVER_STAGE_FAIL",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "RECOVER_STAGE_SAVE" => Some(Self::Save),
-            "RECOVER_STAGE_ROLL_BACK" => Some(Self::RollBack),
+            "RECOVER_STAGE_PREPARE" => Some(Self::Prepare),
             "RECOVER_STAGE_RESTORE" => Some(Self::Restore),
             "RECOVER_STAGE_VERIFY" => Some(Self::Verify),
+            "RECOVER_STAGE_SAVE" => Some(Self::Save),
+            "RECOVER_STAGE_SWITCH" => Some(Self::Switch),
+            "RECOVER_STAGE_ROLL_BACK" => Some(Self::RollBack),
+            "RECOVER_STAGE_READY" => Some(Self::Ready),
+            "RECOVER_STAGE_FINISH" => Some(Self::Finish),
+            "RECOVER_STAGE_ABORT" => Some(Self::Abort),
+            "RECOVER_STAGE_FAIL" => Some(Self::Fail),
             _ => None,
         }
     }

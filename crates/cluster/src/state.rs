@@ -17,10 +17,11 @@ use crate::core::branches::chunks::Chunks;
 use crate::core::branches::snapshot_table::SnapshotTable;
 use crate::core::commands::answer::{Outcome, Response};
 use crate::core::commands::command::Command;
+use crate::core::hooks::Fact;
 use crate::core::recovery::Draft;
 use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
-use crate::features::{self, access, backups, keys, projects, publications, rewind, volumes};
+use crate::features::{self, access, backups, keys, plans, projects, publications, rewind, volumes};
 use crate::stored::{
     Acceptance, AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DriveHistory, DrivePlacement,
     FoundDrop, FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery,
@@ -40,6 +41,7 @@ use proto::{
 };
 use schema::backups::state::BackupTables;
 use schema::catalog::Layers;
+use schema::guests::GuestKey;
 use schema::properties::Properties;
 use schema::rows::{Definition, JobRow, ScheduleRow, Timeline};
 use schema::table::{KeyChange, Single, Table};
@@ -150,6 +152,7 @@ impl MetaState {
                 // A command may drop the found replicas of many branches, and takes one step for all of them.
                 self.work_on_backlog(command.at_ms);
             }
+            self.announce(Fact::CommandEnded { at: command.at_ms });
             self.audit_command(command, &response, last_event);
             self.grant_to_creator(command, &response);
             self.attribute_events(command, &response, last_event);
@@ -413,10 +416,9 @@ impl MetaState {
         rewind::history(self, volume)
     }
 
-    /// Identifies the volumes on which a schedule runs together with this one, such as the disks of a guest. The last
-    /// part is the group's name.
-    pub(crate) fn volume_group(&self, volume: VolumeId) -> Option<(Option<&str>, Option<&str>, &str)> {
-        rewind::rewind_group(self, volume)
+    /// Returns the volume's guest. A schedule runs on all disks of a guest together.
+    pub(crate) fn guest_of(&self, volume: VolumeId) -> Option<GuestKey> {
+        plans::guest_of(self, volume)
     }
 
     /// Removes sealed points.

@@ -2,6 +2,7 @@
 
 use crate::calls::Calls;
 use crate::controller::Controller;
+use crate::failover::Kubernetes;
 use crate::identity::Role;
 use crate::node::{Host, Node};
 use crate::v1::controller_server::ControllerServer;
@@ -100,11 +101,14 @@ async fn serve(command: Command) -> Result<()> {
     let calls = Arc::new(Calls::new());
     let (common, role, routes) = match command {
         Command::Controller { common, failover } => {
+            let account = failover.clone().or_else(Kubernetes::own_account);
+            let kubernetes =
+                account.map(Kubernetes::new).transpose().context("cannot use the Kubernetes API")?;
             if let Some(account) = failover {
                 crate::failover::start(account, common.credential.clone())
                     .context("cannot start the failover")?;
             }
-            let controller = Arc::new(Controller::new(calls.clone(), common.credential.clone()));
+            let controller = Arc::new(Controller::new(calls.clone(), common.credential.clone(), kubernetes));
             let routes = Routes::new(ControllerServer::from_arc(controller.clone()))
                 .add_service(SnapshotMetadataServer::from_arc(controller.clone()))
                 .add_service(GroupControllerServer::from_arc(controller.clone()));

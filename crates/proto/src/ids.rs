@@ -53,7 +53,7 @@ id!(/// The index of an entry in metad's Raft log.
     LogIndex(u64), "log");
 id!(/// Identifies a background job that an operator can inspect and cancel. IDs start at 1.
     JobId(u64), "j");
-id!(/// Identifies a schedule, such as that of a snapshot policy. IDs start at 1.
+id!(/// Identifies a schedule, such as that of a plan's snapshots. IDs start at 1.
     ScheduleId(u64), "p");
 id!(/// A random ID of a snapshot, which is unique even across clusters.
     SnapshotId(u128), "snapshot-");

@@ -154,7 +154,7 @@ pub const EXPORT_CREDIT_BYTES: usize = 32 << 20;
 /// The maximum number of requests in flight on one export connection.
 pub const EXPORT_CREDIT_REQUESTS: usize = 1024;
 
-/// After a jump, policies delete no snapshots for this long, so that a wrong clock can be corrected first.
+/// After a jump, plans delete no snapshots for this long, so that a wrong clock can be corrected first.
 pub const JUMP_HOLD_MS: u64 = 60 * 60_000;
 
 /// The size of a fire drill's scratch volume in bytes.

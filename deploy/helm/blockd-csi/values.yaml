@@ -30,19 +30,19 @@ storageClasses:
     volumeBindingMode: WaitForFirstConsumer
     allowVolumeExpansion: true
     mountOptions: []
-    # copies, minInSync, writeThrough, encrypted, trash, locality, mkfsOptions, class, project and snapshotPolicy.
+    # copies, minInSync, writeThrough, encrypted, trash, locality, mkfsOptions, class and project.
     parameters: {}
 
-# Further StorageClasses, with the same fields as above. Create their snapshot policies in blockd first.
+# Further StorageClasses, with the same fields as above. To protect one: blockctl plan set NAME --for class:CLASS
 tiers:
   enabled: false
   classes:
     - name: nvme-high-perf
-      parameters: {class: high-performance, snapshotPolicy: daily}
+      parameters: {class: high-performance}
     - name: nvme-standard
-      parameters: {class: standard, snapshotPolicy: weekly}
+      parameters: {class: standard}
     - name: nvme-bulk
-      parameters: {class: capacity, snapshotPolicy: monthly}
+      parameters: {class: capacity}
 
 # I/O limits that a claim can select and change, for example [{name: slow, parameters: {iops: 500}}]. The parameters are
 # iops, throughput and burst. This needs Kubernetes 1.34, which the provisioner and the resizer detect when they start.

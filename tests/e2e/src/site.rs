@@ -21,7 +21,7 @@ const DATA_DISKS_GIB: [u64; 6] = [1536, 1280, 1024, 1536, 1280, 1024];
 /// A disk of a virtual machine.
 #[derive(Clone)]
 pub struct Disk {
-    /// The volume's name, by which the disks of a machine form a rewind group.
+    /// The volume's name, by which the disks of a machine form a guest.
     pub name: String,
     /// The provisioned size.
     pub gib: u64,

@@ -15,7 +15,7 @@
 //! | `properties` | the checks, one file per property |
 //! | `directed` | a small scenario for each seeded bug, which proves that the checks detect a broken rule |
 //! | `costs` | counts what each operation costs, by size, data, history and number of volumes |
-//! | `schedules` | a second world without data, which runs policies and lifecycle rules for days |
+//! | `schedules` | a second world without data, which runs plans and lifecycle rules for days |
 //!
 //! Adding, removing or reordering an RNG draw changes the run of every seed. `sim --fingerprints` shows whether a
 //! change has that effect.

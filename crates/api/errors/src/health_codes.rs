@@ -39,7 +39,7 @@ health_codes! {
     /// has moved, run `blockctl repository set NAME --url URL`.
     BACKUP_JOB_WAITING "A backup job is waiting for an outage to end"
 
-    /// A policy's backup is late by one interval of its schedule, but by at least ten minutes and at most six hours.
+    /// A plan's backup is late by one interval of its schedule, but by at least ten minutes and at most six hours.
     /// With a backup every 30 minutes, the newest one is therefore an hour old. Either no backup daemon is running, or
     /// the backups fail or are too slow. `blockctl job list` tells which.
     BACKUP_OVERDUE "A scheduled backup is overdue"
@@ -53,10 +53,10 @@ health_codes! {
     /// node's blockd is running. One daemon is enough to resume all jobs.
     BACKUP_TASKS_STALLED "No backup daemon is working"
 
-    /// A backup policy has selected a volume before, and none does now. The volume was renamed, its labels have
-    /// changed, or the policy was replaced. Change a policy so that it selects the volume again. If the volume needs no
-    /// more backups, run `blockctl backup policy release VOLUME`. Its existing backups do not expire.
-    BACKUP_UNCOVERED "A volume is no longer backed up"
+    /// A plan has backed a guest up, and none does now, because the name, the labels or the class of a disk have
+    /// changed. Give the guest a plan with `blockctl plan set NAME --for guest:GUEST`. If it needs no protection, add
+    /// `--rewind none`. Its existing backups do not expire.
+    BACKUP_UNCOVERED "A guest is no longer backed up"
 
     /// A blockd renews its certificate after a third of its lifetime, and this one has been unable to. Once the
     /// certificate has expired, the node can reach neither metad nor its peers. The node's log gives the reason,
@@ -72,7 +72,7 @@ health_codes! {
     CLIENT_ADDRESSES_STALE "A client is about to lose the cluster"
 
     /// A host's clock differs from that of most nodes by more than five seconds. Correct it, for example with NTP.
-    /// If the leader's clock is off by more than a minute, policies neither create nor delete snapshots. A leader
+    /// If the leader's clock is off by more than a minute, plans neither create nor delete snapshots. A leader
     /// that is more than an hour ahead gives way. A host whose date is past the end of the certificates cannot connect.
     CLOCK_SKEW "A host's clock is wrong"
 
@@ -103,7 +103,7 @@ health_codes! {
     /// once and without any check, run `systemctl try-restart metad blockd` on it.
     RESTART_PENDING "An installed version waits for a restart"
 
-    /// The metadata was restored, so its rules, policies and trash may be outdated. Until you resume the cluster,
+    /// The metadata was restored, so its rules, plans and trash may be outdated. Until you resume the cluster,
     /// nothing expires, no lifecycle rule is applied, and no standby is updated. Guests and scheduled backups
     /// continue. `blockctl recovery review` lists what would delete or overwrite data. Correct it, and then run
     /// `blockctl recovery resume`.
@@ -113,7 +113,7 @@ health_codes! {
     /// is unusable. The warning ends when a drill of the volume passes.
     DRILL_FAILED "A restore drill has failed"
 
-    /// A policy's drill is late by one interval of its schedule, but by at least ten minutes and at most a day. Either
+    /// A plan's drill is late by one interval of its schedule, but by at least ten minutes and at most a day. Either
     /// no backup daemon is running, or the drills, which run one at a time, cannot keep up with the schedule.
     DRILL_OVERDUE "A scheduled restore drill is overdue"
 
@@ -198,6 +198,11 @@ health_codes! {
     /// may be at the same risk. Run `blockctl doctor`, and report the failure. The error ends when you delete the
     /// drill's volume, or when `blockctl job list` no longer shows the drill.
     FIRE_DRILL_FAILED "A fire drill has found wrong data"
+
+    /// A plan protects the guest, but some of its disks are outside blockd or in another project, so its snapshots and
+    /// backups lack them. Move them to the storage of its other disks. If a disk needs no protection, set `backup=0` on
+    /// it in Proxmox VE.
+    GUEST_DISKS_UNPROTECTED "Some disks of a guest are not protected"
 
     /// Every request of a connected guest fails, because the volume may differ from what the guest has seen. Its replicas
     /// may have lost unflushed writes, or the volume was used elsewhere, rolled back or deleted. Restart the guest, or stop
@@ -298,7 +303,7 @@ health_codes! {
     /// addresses, the network and the client certificate.
     METAD_UNREACHABLE "No metad responds"
 
-    /// The backup daemon of every node checks each repository, each hook that a backup policy names, and each Redis
+    /// The backup daemon of every node checks each repository, each hook that a plan names, and each Redis
     /// server of the read cache. Typical causes are a file system that one host has not mounted, a hook that was not
     /// installed on a new host, and a firewall. A failed check is repeated at least once a minute.
     NODE_CHECK_FAILED "A node cannot use a repository, a hook or a Redis server"
@@ -342,8 +347,8 @@ health_codes! {
     /// moment after a restart or an election. Otherwise check the node's log, its load and its network to the metads.
     NODE_UNRESPONSIVE "Node has not examined itself"
 
-    /// A policy's snapshot has been due for ten minutes. `blockctl snapshot policy show POLICY` gives the
-    /// reason. For example, policies skip a volume that has a replica on a full drive, because
+    /// A plan's snapshot has been due for ten minutes. `blockctl plan list PLAN` gives the
+    /// reason. For example, plans skip a guest that has a replica on a full drive, because
     /// overwrites after a snapshot need new space. Once the cause is resolved, the most recent missed
     /// run takes place.
     POLICY_LATE "Scheduled snapshot is overdue"
@@ -387,7 +392,7 @@ health_codes! {
     /// copy what you need and delete it. This is only a warning if blockd took the snapshots for its own purposes.
     SNAPSHOT_DAMAGED "Snapshots have lost data"
 
-    /// The clock was set back after a policy took these snapshots. The policy goes on, but it neither
+    /// The clock was set back after a plan took these snapshots. The plan goes on, but it neither
     /// counts nor deletes them until their date has come. If the clocks are behind now, correct them.
     /// If they were ahead before, delete the snapshots with `blockctl snapshot delete`.
     SNAPSHOT_IN_FUTURE "Scheduled snapshots are dated in the future"
@@ -430,7 +435,7 @@ health_codes! {
 
     /// No in-sync replica has an intact copy of some blocks, so reading them fails. The rest of the volume works.
     /// Start any node that is down, because its replica may have the blocks. Otherwise stop the guest and run
-    /// `blockctl volume recover VOLUME`. The error also ends when the blocks are overwritten or discarded, or the
+    /// `blockctl restore GUEST POINT`. The error also ends when the blocks are overwritten or discarded, or the
     /// volume is deleted. See `docs/guides/lost-replicas.md#if-a-block-is-bad-on-all-replicas`.
     VOLUME_DAMAGED "Volume has lost data"
 

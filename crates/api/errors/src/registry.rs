@@ -250,14 +250,14 @@ error_codes! {
     /// can be the name of a project or class.
     INVALID_PROPERTY = 2701, USAGE, "Invalid value for a property"
 
-    /// A volume takes its pool, failure domain, zones and snapshot policy from its class or project only when it is
-    /// created. Change them with `blockctl volume move`, `blockctl snapshot policy attach` and
-    /// `blockctl snapshot policy detach`. To encrypt a volume, clone it with `--encrypt` and flatten the clone.
+    /// A volume takes its pool, failure domain and zones from its class or project only when it is
+    /// created. Change them with `blockctl volume move`.
+    /// To encrypt a volume, clone it with `--encrypt` and flatten the clone.
     FIXED_PROPERTY = 2702, USAGE, "Property cannot be changed with volume set"
 
-    /// A project must have no volumes, and a class no volumes or projects, not even in the trash. A policy must not be
-    /// the `snapshot_policy` of a class or project. The four preset classes cannot be deleted.
-    DEFINITION_IN_USE = 2703, STATE, "Project, class or policy is in use"
+    /// A project must have no volumes, and a class no volumes or projects, not even in the trash.
+    /// The four preset classes cannot be deleted.
+    DEFINITION_IN_USE = 2703, STATE, "Project or class is in use"
 
     /// The volume's class or project sets `max_volume_size`. `blockctl volume show --properties` shows the limit and
     /// its source.
@@ -272,8 +272,8 @@ error_codes! {
     /// multiplied by their copies, must not exceed that percentage of the pool's raw capacity.
     OVERCOMMITTED = 2706, FULL, "Pool would be overcommitted"
 
-    /// The volume's class or project sets `max_snapshots`. Each attached policy counts with the number of snapshots
-    /// that it retains in the long run, which `blockctl snapshot policy show` gives.
+    /// The volume's class or project sets `max_snapshots`. Its plan counts with the number of snapshots
+    /// that it retains in the long run.
     SNAPSHOT_LIMIT = 2707, FULL, "Volume would have too many snapshots"
 
     /// A cluster can have 1,000 projects and 1,000 classes.
@@ -283,7 +283,7 @@ error_codes! {
     /// with the line. Nothing was changed. `blockctl config export` prints a valid file.
     INVALID_APPLY_FILE = 2720, USAGE, "Invalid configuration file"
 
-    /// `blockctl apply` never shrinks a volume, and cannot change a policy or a volume's `encryption`, `chunk_size`,
+    /// `blockctl apply` never shrinks a volume, and cannot change a volume's `encryption`, `chunk_size`,
     /// `write_through` or `fail_when_degraded`. Nothing was changed. Make the file agree with the cluster, or give
     /// the entry another name to create a new object.
     NOT_APPLICABLE = 2721, STATE, "Difference cannot be applied in place"
@@ -377,7 +377,7 @@ error_codes! {
     /// Repeat the command.
     RECORD_CHANGED = 2810, CONFLICT, "Conflicting change"
 
-    /// The change is malformed or too large. One object, such as a backup policy or a job, has at most 256 KiB, and one
+    /// The change is malformed or too large. One object, such as a lifecycle rule or a job, has at most 256 KiB, and one
     /// change at most 1 MiB. The `cause` line names the problem. Nothing was changed.
     INVALID_RECORD = 2811, USAGE, "Change cannot be stored"
 
@@ -436,14 +436,11 @@ error_codes! {
     /// The job was cancelled, or the daemons that ran it died again and again. Earlier backups are not affected.
     TASK_INTERRUPTED = 2832, FAILURE, "Backup job was interrupted"
 
-    /// `blockctl backup policy list` shows the backup policies. `backup policy create --replace` changes one.
-    UNKNOWN_BACKUP_POLICY = 2834, NOT_FOUND, "Backup policy is unknown or already exists"
-
     /// Backups, restores and drills are run by `blockd-backup`, which should run on every node. In a development
     /// cluster, `blockctl dev up --backup` starts it.
     NO_BACKUP_DAEMON = 2835, PRECONDITION, "No backup daemon is running"
 
-    /// The name is taken, or the repository cannot be removed because a policy, a standby, a cold volume or a job
+    /// The name is taken, or the repository cannot be removed because a plan, a standby, a cold volume or a job
     /// needs it.
     REPOSITORY_IN_USE = 2836, STATE, "Repository exists or is in use"
 
@@ -486,10 +483,26 @@ error_codes! {
     /// backups with `blockctl backup restore`. See `docs/guides/lifecycle.md`.
     COLD_COPY_MISSING = 2857, NOT_FOUND, "Cold copy is missing"
 
-    /// A volume can be replaced only while it is detached and not on hold; `--as` restores into another volume. The
-    /// command never destroys the previous contents, so you can repeat it with another snapshot or backup.
-    /// See `docs/guides/recovery.md#recover-one-volume`.
-    NOT_RECOVERED = 2858, STATE, "Volume was not recovered"
+    /// A guest can be restored in place only while its disks are detached and not on hold; `--copy` restores a new guest
+    /// instead. A restore never destroys the previous state, so you can repeat it with another point.
+    /// See `docs/guides/protection.md`.
+    NOT_RECOVERED = 2858, STATE, "Restore has failed"
+
+    /// `blockctl timeline` lists the guests, including deleted ones, and `blockctl timeline GUEST` lists the points of
+    /// one. On a new cluster, add the repository first.
+    UNKNOWN_GUEST_OR_POINT = 2859, NOT_FOUND, "Guest or point does not exist"
+
+    /// The point belongs to an earlier guest, and a restore in place would overwrite the one that has its id now.
+    /// Restore it as a new guest with `--copy`.
+    GUEST_ID_REUSED = 2860, CONFLICT, "Another guest has this id"
+
+    /// The stored configuration has settings that reach the host, such as a hook script or a bind mount. Anyone who can
+    /// write backups could have put them there. Read each, and repeat the restore with `--allow` or `--omit` for it.
+    HOST_SETTINGS_UNCONFIRMED = 2861, STATE, "Settings that reach the host need confirmation"
+
+    /// Proxmox VE has refused the stored configuration, or none of its hosts was available to write it. `--disks-only`
+    /// restores the disks without it.
+    CONFIGURATION_NOT_RESTORED = 2862, FAILURE, "Configuration was not restored"
 
     /// A cache has at least 1 MiB, or 0 to turn it off. An entry lives for at least a second, read-ahead is at most
     /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`.

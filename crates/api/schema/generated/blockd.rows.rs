@@ -102,7 +102,7 @@ impl ::prost::Name for Attempts {
         "/blockd.rows.Attempts".into()
     }
 }
-/// Work that recurs, such as that of a snapshot policy.
+/// Work that recurs, such as the snapshots of a plan.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScheduleRow {
     /// Unique among the schedules with the same type of action.
@@ -124,9 +124,6 @@ pub struct ScheduleRow {
     /// When the schedule was created.
     #[prost(uint64, required, tag = "6")]
     pub created_ms: u64,
-    /// The volumes that a run for the whole cluster works on. Unset if they are attached, or if the action finds them.
-    #[prost(message, optional, tag = "7")]
-    pub selection: ::core::option::Option<Selection>,
 }
 impl ::prost::Name for ScheduleRow {
     const NAME: &'static str = "ScheduleRow";
@@ -136,26 +133,6 @@ impl ::prost::Name for ScheduleRow {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.ScheduleRow".into()
-    }
-}
-/// The volumes that match at the time of a run.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct Selection {
-    /// A volume's name must match one of these, unless there are none. See `matches_pattern`.
-    #[prost(string, repeated, tag = "1")]
-    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// A volume's labels must match this selector.
-    #[prost(string, optional, tag = "2")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for Selection {
-    const NAME: &'static str = "Selection";
-    const PACKAGE: &'static str = "blockd.rows";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.rows.Selection".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.rows.Selection".into()
     }
 }
 /// The periods between the jumps of the cluster's wall clock.
@@ -312,6 +289,230 @@ impl Fill {
             "FILL_WARN" => Some(Self::Warn),
             "FILL_CRITICAL" => Some(Self::Critical),
             "FILL_FULL" => Some(Self::Full),
+            _ => None,
+        }
+    }
+}
+/// A guest of Proxmox VE at one time. A record from a repository is untrusted.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct GuestRecord {
+    /// The identity of its Proxmox VE cluster, as in the label `pve.owner`.
+    #[prost(string, required, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    /// Its ID there.
+    #[prost(uint32, required, tag = "2")]
+    pub vmid: u32,
+    /// A VM or a container.
+    #[prost(enumeration = "super::v1::GuestKind", required, tag = "3")]
+    pub kind: i32,
+    /// The SMBIOS UUID of a VM, which tells apart the guests that have had one ID. Empty if it has none.
+    #[prost(string, required, tag = "4")]
+    pub uuid: ::prost::alloc::string::String,
+    /// Its name in Proxmox VE, or empty.
+    #[prost(string, required, tag = "5")]
+    pub title: ::prost::alloc::string::String,
+    /// Its disks in blockd, by slot.
+    #[prost(message, repeated, tag = "6")]
+    pub disks: ::prost::alloc::vec::Vec<RecordedDisk>,
+    /// The slots of its other disks.
+    #[prost(string, repeated, tag = "7")]
+    pub outside: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Its configuration file, without snapshots and pending changes.
+    #[prost(string, required, tag = "8")]
+    pub configuration: ::prost::alloc::string::String,
+    /// Its firewall's file, or empty.
+    #[prost(string, required, tag = "9")]
+    pub firewall: ::prost::alloc::string::String,
+}
+impl ::prost::Name for GuestRecord {
+    const NAME: &'static str = "GuestRecord";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.GuestRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.GuestRecord".into()
+    }
+}
+/// A disk in a guest's configuration.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct RecordedDisk {
+    /// Its key, such as `scsi0`.
+    #[prost(string, required, tag = "1")]
+    pub slot: ::prost::alloc::string::String,
+    /// The name of the volume.
+    #[prost(string, required, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// The ID of the volume, or 0 if it is not known.
+    #[prost(uint64, required, tag = "3")]
+    pub volume_id: u64,
+}
+impl ::prost::Name for RecordedDisk {
+    const NAME: &'static str = "RecordedDisk";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.RecordedDisk".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.RecordedDisk".into()
+    }
+}
+/// The guest to which the volume of a backup belonged.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct BackupGuest {
+    /// Its name, without the owner.
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "super::v1::GuestKind", required, tag = "2")]
+    pub kind: i32,
+    /// As in `GuestRecord`, or empty.
+    #[prost(string, required, tag = "3")]
+    pub owner: ::prost::alloc::string::String,
+    /// As in `GuestRecord`, or empty.
+    #[prost(string, required, tag = "4")]
+    pub uuid: ::prost::alloc::string::String,
+    /// As in `GuestRecord`, or empty.
+    #[prost(string, required, tag = "5")]
+    pub title: ::prost::alloc::string::String,
+    /// The volume's slot, or empty.
+    #[prost(string, required, tag = "6")]
+    pub slot: ::prost::alloc::string::String,
+    /// The number of disks that a complete backup of the guest has.
+    #[prost(uint32, required, tag = "7")]
+    pub disks: u32,
+    /// Whether the snapshot was marked as quiesced.
+    #[prost(bool, required, tag = "8")]
+    pub frozen: bool,
+    /// Whether the backup contains a `GuestRecord`.
+    #[prost(bool, required, tag = "9")]
+    pub has_configuration: bool,
+}
+impl ::prost::Name for BackupGuest {
+    const NAME: &'static str = "BackupGuest";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.BackupGuest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.BackupGuest".into()
+    }
+}
+/// A step of a restore that a host of Proxmox VE takes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestWork {
+    /// The step.
+    #[prost(enumeration = "GuestStep", required, tag = "1")]
+    pub step: i32,
+    /// The number of the restore's job.
+    #[prost(uint64, required, tag = "2")]
+    pub restore: u64,
+    /// The number of the `GuestRecord` to restore. Without this and `backup`, the guest is only locked and unlocked.
+    #[prost(uint64, optional, tag = "3")]
+    pub record: ::core::option::Option<u64>,
+    /// The repository of `backup`.
+    #[prost(string, optional, tag = "4")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ID of a backup that contains the record.
+    #[prost(string, optional, tag = "5")]
+    pub backup: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the result is a new guest.
+    #[prost(bool, required, tag = "6")]
+    pub copy: bool,
+    /// The ID of the guest to write. The default is a free one.
+    #[prost(uint32, optional, tag = "7")]
+    pub vmid: ::core::option::Option<u32>,
+    /// The Proxmox VE cluster that must take the step. The default is any.
+    #[prost(string, optional, tag = "8")]
+    pub owner: ::core::option::Option<::prost::alloc::string::String>,
+    /// As in `v1.RestoreGuestRequest`.
+    #[prost(string, optional, tag = "9")]
+    pub storage: ::core::option::Option<::prost::alloc::string::String>,
+    /// The disks of the point.
+    #[prost(message, repeated, tag = "10")]
+    pub disks: ::prost::alloc::vec::Vec<RecordedDisk>,
+    /// The present disks of the guest that is replaced. Empty if the leader knows no such guest.
+    #[prost(message, repeated, tag = "11")]
+    pub current: ::prost::alloc::vec::Vec<RecordedDisk>,
+    /// As in `v1.RestoreGuestRequest`.
+    #[prost(string, repeated, tag = "12")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in `v1.RestoreGuestRequest`.
+    #[prost(string, repeated, tag = "13")]
+    pub omit: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The result of the first step, for the later ones.
+    #[prost(message, optional, tag = "14")]
+    pub prepared: ::core::option::Option<GuestPrepared>,
+    /// Whether other volumes have taken the disks' names, so that the snapshots of Proxmox VE no longer exist on them.
+    #[prost(bool, required, tag = "15")]
+    pub swapped: bool,
+}
+impl ::prost::Name for GuestWork {
+    const NAME: &'static str = "GuestWork";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.GuestWork".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.GuestWork".into()
+    }
+}
+/// The result of a `GuestWork`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestPrepared {
+    /// The identity of the Proxmox VE cluster.
+    #[prost(string, required, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    /// The ID of the locked guest.
+    #[prost(uint32, required, tag = "2")]
+    pub vmid: u32,
+    /// The names that the restored volumes must get, in the order of the work's disks.
+    #[prost(message, repeated, tag = "3")]
+    pub disks: ::prost::alloc::vec::Vec<RecordedDisk>,
+    /// A sentence for each setting that is changed or left out, without its value.
+    #[prost(string, repeated, tag = "4")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for GuestPrepared {
+    const NAME: &'static str = "GuestPrepared";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.GuestPrepared".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.GuestPrepared".into()
+    }
+}
+/// The steps of `GuestWork`. Each can be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum GuestStep {
+    /// Checks the configuration, and locks the stopped guest or reserves its ID.
+    Prepare = 0,
+    /// Writes the configuration, and unlocks the guest.
+    Finish = 1,
+    /// Undoes the first step.
+    Abort = 2,
+}
+impl GuestStep {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Prepare => "GUEST_STEP_PREPARE",
+            Self::Finish => "GUEST_STEP_FINISH",
+            Self::Abort => "GUEST_STEP_ABORT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GUEST_STEP_PREPARE" => Some(Self::Prepare),
+            "GUEST_STEP_FINISH" => Some(Self::Finish),
+            "GUEST_STEP_ABORT" => Some(Self::Abort),
             _ => None,
         }
     }
@@ -597,6 +798,12 @@ pub struct CatalogEntry {
     /// Orders the backups that one cluster has made of a lineage, across repositories. Unset if the backup lacks it.
     #[prost(message, optional, tag = "17")]
     pub position: ::core::option::Option<Position>,
+    /// The guest of the volume. Unset if the backup does not record it.
+    #[prost(message, optional, tag = "600")]
+    pub guest: ::core::option::Option<BackupGuest>,
+    /// Shared by the backups of one cluster that show the same instant. Unset if the volume was captured alone.
+    #[prost(string, optional, tag = "601")]
+    pub instant: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for CatalogEntry {
     const NAME: &'static str = "CatalogEntry";
@@ -650,18 +857,15 @@ impl ::prost::Name for Lineage {
         "/blockd.rows.Lineage".into()
     }
 }
-/// A backup policy. The row's name is the policy's.
+/// The backups of one plan in one repository. The row's name is `PLAN.REPOSITORY`.
 ///
-/// Its times, volumes and retention are in the `ScheduleRow` with the action `StartBackups`. The row is written whenever
+/// Its times and retention are in the `ScheduleRow` with the action `StartBackups`. The row is written whenever
 /// one of the policy's schedules is, so its version covers them too.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct BackupPolicy {
     /// The repository that receives the backups.
     #[prost(string, required, tag = "1")]
     pub repository: ::prost::alloc::string::String,
-    /// Whether all volumes are snapshotted at the same instant. Those of one rewind group always are.
-    #[prost(bool, required, tag = "2")]
-    pub group: bool,
     /// How many of the policy's snapshots of each volume are retained in the cluster. The base of the next incremental
     /// backup is always retained.
     #[prost(uint32, required, tag = "3")]
@@ -672,9 +876,6 @@ pub struct BackupPolicy {
     /// The restore drills.
     #[prost(message, optional, tag = "5")]
     pub drills: ::core::option::Option<Drills>,
-    /// The limit on the bytes per second of each task. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "6")]
-    pub bwlimit: ::core::option::Option<u64>,
 }
 impl ::prost::Name for BackupPolicy {
     const NAME: &'static str = "BackupPolicy";
@@ -777,20 +978,14 @@ impl ::prost::Name for Drills {
     }
 }
 /// The latest runs of a policy. The row has the policy's name, and exists from the first run.
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct PolicyStatus {
-    /// When the latest run began, on schedule or by hand, in Unix milliseconds. It is only displayed.
-    #[prost(uint64, required, tag = "1")]
-    pub started_ms: u64,
     /// The volumes that the latest run selected, without those that have since been deleted.
     #[prost(string, repeated, tag = "2")]
     pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// How many of them, counting from the end, still need a task. One Raft command holds only so many.
     #[prost(uint64, required, tag = "3")]
     pub unsubmitted: u64,
-    /// The IDs of the volumes that any run has selected. The cluster warns if no policy selects one of them any more.
-    #[prost(message, required, tag = "4")]
-    pub covered: ::proto::SortedSet<::proto::VolumeId>,
 }
 impl ::prost::Name for PolicyStatus {
     const NAME: &'static str = "PolicyStatus";
@@ -1389,7 +1584,7 @@ impl ColdState {
 pub struct TaskWork {
     #[prost(
         oneof = "task_work::Work",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
+        tags = "1, 2, 3, 4, 5, 600, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
     )]
     pub work: ::core::option::Option<task_work::Work>,
 }
@@ -1407,6 +1602,8 @@ pub mod task_work {
         Metadata(super::MetadataWork),
         #[prost(message, tag = "5")]
         Restore(super::RestoreWork),
+        #[prost(message, tag = "600")]
+        Guest(super::GuestWork),
         #[prost(message, tag = "6")]
         Drill(super::DrillWork),
         #[prost(message, tag = "7")]
@@ -1846,6 +2043,12 @@ pub struct Checkpoint {
     /// The properties that this cluster has refused for any standby.
     #[prost(message, required, tag = "15")]
     pub standby_omissions: ::proto::SortedSet<String>,
+    /// The settings that need a decision. They are not in the result, which every viewer can read.
+    #[prost(message, repeated, tag = "600")]
+    pub host_settings: ::prost::alloc::vec::Vec<super::v1::HostSetting>,
+    /// The IDs of the disks that the guest has gained between the submission of its backup and the snapshots.
+    #[prost(uint64, repeated, packed = "false", tag = "615")]
+    pub joined_volumes: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for Checkpoint {
     const NAME: &'static str = "Checkpoint";
@@ -2778,6 +2981,7 @@ impl Owner {
         }
     }
 }
+redacted!(GuestRecord);
 redacted!(RepositorySecret);
 redacted!(ProposedAccess);
 redacted!(MetadataKey);

@@ -244,7 +244,7 @@ impl ::prost::Name for ListByVolumeRequest {
         "/blockd.v1.ListByVolumeRequest".into()
     }
 }
-/// The rules that select which snapshots of a policy are retained.
+/// The rules that select which snapshots or backups of a plan are retained.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Retention {
     /// Number of most recent snapshots to retain.
@@ -784,7 +784,7 @@ impl ::prost::Name for ErrorDetail {
 /// Recorded facts about a snapshot's contents and backups. Only an administrator of the cluster may change them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Marks {
-    /// The backup policy that retains the snapshot, if one has taken it.
+    /// `PLAN.REPOSITORY`, if a plan has taken the snapshot for a backup.
     #[prost(string, optional, tag = "1")]
     pub policy: ::core::option::Option<::prost::alloc::string::String>,
     /// The repository for which a daemon has created the snapshot.
@@ -1074,7 +1074,7 @@ pub enum EventKind {
     ClusterCreated = 1,
     /// "Set KEY to VALUE".
     SettingChanged = 2,
-    /// "The clock jumped from ... to ...; policies delete no snapshots for ...".
+    /// "The clock jumped from ... to ...; plans delete no snapshots for ...".
     ClockJumped = 3,
     /// "Raised the feature level from FROM to TO".
     LevelRaised = 4,
@@ -1153,16 +1153,12 @@ pub enum EventKind {
     VolumeTrashed = 40,
     /// "Restored volume NAME from the trash".
     VolumeRestored = 41,
-    /// "Created policy NAME".
-    PolicyCreated = 42,
-    /// "Deleted policy NAME".
-    PolicyDeleted = 43,
-    /// "Attached policy POLICY to volume NAME".
-    PolicyAttached = 44,
-    /// "Detached policy POLICY from volume NAME".
-    PolicyDetached = 45,
-    /// "Deleted ...: expired by policy".
+    /// "Deleted ...: expired by the plan".
     PolicyPruned = 46,
+    /// A plan was created or changed.
+    PlanSet = 600,
+    /// A plan was deleted.
+    PlanDeleted = 601,
     /// "Set the snapshot quota of volume NAME to MAX".
     QuotaSet = 47,
     /// "Shrinking volume NAME from FROM to TO bytesCONDITION".
@@ -1304,10 +1300,6 @@ pub enum EventKind {
     BackupDeleted = 108,
     /// A backup has failed.
     BackupFailed = 109,
-    /// A backup policy was created or replaced.
-    BackupPolicyCreated = 110,
-    /// A backup policy was deleted.
-    BackupPolicyDeleted = 111,
     /// A restore is complete.
     BackupRestored = 112,
     /// The read caches were emptied.
@@ -1428,11 +1420,9 @@ impl EventKind {
             Self::Consolidated => "EVENT_KIND_CONSOLIDATED",
             Self::VolumeTrashed => "EVENT_KIND_VOLUME_TRASHED",
             Self::VolumeRestored => "EVENT_KIND_VOLUME_RESTORED",
-            Self::PolicyCreated => "EVENT_KIND_POLICY_CREATED",
-            Self::PolicyDeleted => "EVENT_KIND_POLICY_DELETED",
-            Self::PolicyAttached => "EVENT_KIND_POLICY_ATTACHED",
-            Self::PolicyDetached => "EVENT_KIND_POLICY_DETACHED",
             Self::PolicyPruned => "EVENT_KIND_POLICY_PRUNED",
+            Self::PlanSet => "EVENT_KIND_PLAN_SET",
+            Self::PlanDeleted => "EVENT_KIND_PLAN_DELETED",
             Self::QuotaSet => "EVENT_KIND_QUOTA_SET",
             Self::Shrinking => "EVENT_KIND_SHRINKING",
             Self::DriveUsage => "EVENT_KIND_DRIVE_USAGE",
@@ -1503,8 +1493,6 @@ impl EventKind {
             Self::BackupDamaged => "EVENT_KIND_BACKUP_DAMAGED",
             Self::BackupDeleted => "EVENT_KIND_BACKUP_DELETED",
             Self::BackupFailed => "EVENT_KIND_BACKUP_FAILED",
-            Self::BackupPolicyCreated => "EVENT_KIND_BACKUP_POLICY_CREATED",
-            Self::BackupPolicyDeleted => "EVENT_KIND_BACKUP_POLICY_DELETED",
             Self::BackupRestored => "EVENT_KIND_BACKUP_RESTORED",
             Self::CacheCleared => "EVENT_KIND_CACHE_CLEARED",
             Self::CacheConfigured => "EVENT_KIND_CACHE_CONFIGURED",
@@ -1587,11 +1575,9 @@ impl EventKind {
             "EVENT_KIND_CONSOLIDATED" => Some(Self::Consolidated),
             "EVENT_KIND_VOLUME_TRASHED" => Some(Self::VolumeTrashed),
             "EVENT_KIND_VOLUME_RESTORED" => Some(Self::VolumeRestored),
-            "EVENT_KIND_POLICY_CREATED" => Some(Self::PolicyCreated),
-            "EVENT_KIND_POLICY_DELETED" => Some(Self::PolicyDeleted),
-            "EVENT_KIND_POLICY_ATTACHED" => Some(Self::PolicyAttached),
-            "EVENT_KIND_POLICY_DETACHED" => Some(Self::PolicyDetached),
             "EVENT_KIND_POLICY_PRUNED" => Some(Self::PolicyPruned),
+            "EVENT_KIND_PLAN_SET" => Some(Self::PlanSet),
+            "EVENT_KIND_PLAN_DELETED" => Some(Self::PlanDeleted),
             "EVENT_KIND_QUOTA_SET" => Some(Self::QuotaSet),
             "EVENT_KIND_SHRINKING" => Some(Self::Shrinking),
             "EVENT_KIND_DRIVE_USAGE" => Some(Self::DriveUsage),
@@ -1662,8 +1648,6 @@ impl EventKind {
             "EVENT_KIND_BACKUP_DAMAGED" => Some(Self::BackupDamaged),
             "EVENT_KIND_BACKUP_DELETED" => Some(Self::BackupDeleted),
             "EVENT_KIND_BACKUP_FAILED" => Some(Self::BackupFailed),
-            "EVENT_KIND_BACKUP_POLICY_CREATED" => Some(Self::BackupPolicyCreated),
-            "EVENT_KIND_BACKUP_POLICY_DELETED" => Some(Self::BackupPolicyDeleted),
             "EVENT_KIND_BACKUP_RESTORED" => Some(Self::BackupRestored),
             "EVENT_KIND_CACHE_CLEARED" => Some(Self::CacheCleared),
             "EVENT_KIND_CACHE_CONFIGURED" => Some(Self::CacheConfigured),
@@ -1852,7 +1836,7 @@ pub enum SnapshotPurpose {
     Unspecified = 0,
     /// A client has asked for it.
     Manual = 1,
-    /// A snapshot policy has taken it.
+    /// A plan has taken it.
     Scheduled = 2,
     /// A clone is about to be created from it. It is hidden, and is removed with that step or after a timeout.
     ForkPoint = 3,
@@ -6004,6 +5988,10 @@ pub struct AwaitFreezeRequest {
     /// The host's progress in that round.
     #[prost(enumeration = "FreezeState", tag = "5")]
     pub state: i32,
+    /// Whether the host freezes through a VM's guest agent. It then gets the order instead of the VM's device, on which
+    /// the host has mounted nothing.
+    #[prost(bool, tag = "6")]
+    pub is_agent: bool,
 }
 impl ::prost::Name for AwaitFreezeRequest {
     const NAME: &'static str = "AwaitFreezeRequest";
@@ -6182,109 +6170,13 @@ impl FreezeState {
         }
     }
 }
-/// Request of the `CloneMinute` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CloneMinuteRequest {
-    /// Names of the volumes. Several volumes must have been in one rewind group at that time.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The start of the minute, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub minute_ms: u64,
-    /// If true, the other present members of their rewind groups are included.
-    #[prost(bool, tag = "3")]
-    pub group: bool,
-    /// The name of each clone. `{}` stands for the name of its source, and keeps the clone in that volume's project unless
-    /// the pattern names another.
-    #[prost(string, tag = "4")]
-    pub pattern: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CloneMinuteRequest {
-    const NAME: &'static str = "CloneMinuteRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CloneMinuteRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CloneMinuteRequest".into()
-    }
-}
-/// The result of the `CloneMinute` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ClonedVolumes {
-    /// One entry per clone.
-    #[prost(message, repeated, tag = "1")]
-    pub clones: ::prost::alloc::vec::Vec<ClonedVolume>,
-}
-impl ::prost::Name for ClonedVolumes {
-    const NAME: &'static str = "ClonedVolumes";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ClonedVolumes".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ClonedVolumes".into()
-    }
-}
-/// A new clone.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClonedVolume {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The name of the volume that was cloned.
-    #[prost(string, tag = "2")]
-    pub source: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ClonedVolume {
-    const NAME: &'static str = "ClonedVolume";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ClonedVolume".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ClonedVolume".into()
-    }
-}
-/// Request of the `RewindVolumes` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RewindVolumesRequest {
-    /// Names of the volumes. Several volumes must have been in one rewind group at that time.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The start of the minute, in Unix milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub minute_ms: u64,
-    /// If true, the call only checks that the volumes have states of one instant in this minute. They may be in use.
-    #[prost(bool, tag = "3")]
-    pub check_only: bool,
-    /// If true, the other present members of their rewind groups are included.
-    #[prost(bool, tag = "5")]
-    pub group: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for RewindVolumesRequest {
-    const NAME: &'static str = "RewindVolumesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RewindVolumesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RewindVolumesRequest".into()
-    }
-}
-/// The result of a rollback or a rewind.
+/// The result of a rollback.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolledBack {
     /// The snapshots that keep the previous contents, as `VOLUME@SNAPSHOT`. Empty if none was taken.
     #[prost(string, repeated, tag = "1")]
     pub safety_snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// A sentence for each volume whose chosen state has lost data. `check_only` returns them too.
+    /// A sentence for each volume whose chosen state has lost data.
     #[prost(string, repeated, tag = "2")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -6310,7 +6202,7 @@ pub struct RewindHistory {
     /// Those of the minutes that have lost data.
     #[prost(message, repeated, tag = "6")]
     pub damaged: ::prost::alloc::vec::Vec<MinuteRange>,
-    /// The volumes of its rewind group, including itself. Empty if it has no group.
+    /// The disks of its guest, including itself. Empty if it is the only one.
     #[prost(string, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The reason why no states are being recorded. Empty if they are.
@@ -6350,183 +6242,6 @@ impl ::prost::Name for MinuteRange {
         "/blockd.v1.MinuteRange".into()
     }
 }
-/// Request of the `CreatePolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreatePolicyRequest {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The schedules. Each is a five-field cron expression, or `hourly`, `daily`, `weekly`, `monthly` or `yearly`. A
-    /// time zone may follow, as in `daily Europe/Berlin`. The default is UTC.
-    #[prost(string, repeated, tag = "2")]
-    pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Runs are spread over this many milliseconds after their scheduled time.
-    #[prost(uint64, tag = "3")]
-    pub jitter_ms: u64,
-    /// Which snapshots the policy retains.
-    #[prost(message, optional, tag = "4")]
-    pub retention: ::core::option::Option<Retention>,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "5")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CreatePolicyRequest {
-    const NAME: &'static str = "CreatePolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CreatePolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CreatePolicyRequest".into()
-    }
-}
-/// Request of the `ListPolicies` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListPoliciesRequest {
-    /// Name of the policy to return. If empty, all policies are returned.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ListPoliciesRequest {
-    const NAME: &'static str = "ListPoliciesRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListPoliciesRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListPoliciesRequest".into()
-    }
-}
-/// A list of snapshot policies.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Policies {
-    /// One entry per policy.
-    #[prost(message, repeated, tag = "1")]
-    pub policies: ::prost::alloc::vec::Vec<Policy>,
-}
-impl ::prost::Name for Policies {
-    const NAME: &'static str = "Policies";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Policies".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Policies".into()
-    }
-}
-/// A snapshot policy.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Policy {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// As in `CreatePolicyRequest`.
-    #[prost(string, repeated, tag = "2")]
-    pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// As in `CreatePolicyRequest`.
-    #[prost(uint64, tag = "3")]
-    pub jitter_ms: u64,
-    /// Which snapshots the policy retains.
-    #[prost(message, optional, tag = "4")]
-    pub retention: ::core::option::Option<Retention>,
-    /// Number of snapshots per volume that the policy retains in the long run.
-    #[prost(uint64, tag = "5")]
-    pub max_snapshots: u64,
-    /// Creation time, in Unix milliseconds.
-    #[prost(uint64, tag = "6")]
-    pub created_ms: u64,
-    /// The volumes to which the policy is attached.
-    #[prost(message, repeated, tag = "7")]
-    pub volumes: ::prost::alloc::vec::Vec<PolicyVolume>,
-}
-impl ::prost::Name for Policy {
-    const NAME: &'static str = "Policy";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Policy".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Policy".into()
-    }
-}
-/// State of a policy on one volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PolicyVolume {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Scheduled time of the last run, in Unix milliseconds. Unset before the first run.
-    #[prost(uint64, optional, tag = "2")]
-    pub last_run_ms: ::core::option::Option<u64>,
-    /// Time of the next run, in Unix milliseconds. It is in the past if the run is late.
-    #[prost(uint64, tag = "3")]
-    pub next_run_ms: u64,
-    /// Whether the next run is overdue.
-    #[prost(bool, tag = "4")]
-    pub late: bool,
-    /// Why the run is overdue.
-    #[prost(string, tag = "5")]
-    pub late_reason: ::prost::alloc::string::String,
-}
-impl ::prost::Name for PolicyVolume {
-    const NAME: &'static str = "PolicyVolume";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.PolicyVolume".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.PolicyVolume".into()
-    }
-}
-/// Request of the `DeletePolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DeletePolicyRequest {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for DeletePolicyRequest {
-    const NAME: &'static str = "DeletePolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.DeletePolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.DeletePolicyRequest".into()
-    }
-}
-/// Request of the `AttachPolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AttachPolicyRequest {
-    /// Policy name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Volume name.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-    /// True to detach the policy, false to attach it.
-    #[prost(bool, tag = "3")]
-    pub detach: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Other policies to detach in the same step. They stay if this policy cannot be attached in their place.
-    #[prost(string, repeated, tag = "5")]
-    pub replaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for AttachPolicyRequest {
-    const NAME: &'static str = "AttachPolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.AttachPolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.AttachPolicyRequest".into()
-    }
-}
 /// Request of the `SetQuota` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetQuotaRequest {
@@ -6536,7 +6251,7 @@ pub struct SetQuotaRequest {
     /// Maximum number of snapshots. If unset, the quota is removed.
     #[prost(uint32, optional, tag = "2")]
     pub snapshots: ::core::option::Option<u32>,
-    /// If true, snapshots that policies create do not count against the quota.
+    /// If true, snapshots that a plan takes do not count against the quota.
     #[prost(bool, tag = "3")]
     pub manual_only: bool,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
@@ -6625,7 +6340,7 @@ pub struct Snapshot {
     /// The former name of its volume, if that is retired: deleted, but kept for its snapshots.
     #[prost(string, tag = "161")]
     pub retired_name: ::prost::alloc::string::String,
-    /// Name of the policy that created the snapshot. Empty if it was created manually.
+    /// Name of the plan that created the snapshot. Empty if it was created manually.
     #[prost(string, tag = "40")]
     pub policy: ::prost::alloc::string::String,
     /// `VOLUME@SNAPSHOT`, which is also the name of its NBD export.
@@ -7146,13 +6861,16 @@ pub struct Volume {
     /// Whether `copies` rises by itself, up to 3, when more nodes have drives.
     #[prost(bool, tag = "150")]
     pub copies_will_rise: bool,
-    /// Names of the attached snapshot policies.
-    #[prost(string, repeated, tag = "40")]
-    pub policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Name of its guest's plan. Empty if it has none.
+    #[prost(string, tag = "602")]
+    pub plan: ::prost::alloc::string::String,
+    /// Name of its guest, as in `GuestSummary`.
+    #[prost(string, tag = "603")]
+    pub guest: ::prost::alloc::string::String,
     /// Maximum number of snapshots. Unset if there is no quota.
     #[prost(uint32, optional, tag = "41")]
     pub snapshot_quota: ::core::option::Option<u32>,
-    /// Whether the quota ignores snapshots that policies create.
+    /// Whether the quota ignores snapshots that a plan takes.
     #[prost(bool, tag = "42")]
     pub quota_manual_only: bool,
     /// The users that may open the volume with NBD over TCP.
@@ -7204,7 +6922,7 @@ pub struct Volume {
     /// Whether it is encrypted.
     #[prost(bool, tag = "300")]
     pub encrypted: bool,
-    /// The tag of the job that has created it and still uses it. Backup policies skip such a volume.
+    /// The tag of the job that has created it and still uses it. Plans skip such a volume.
     #[prost(string, optional, tag = "201")]
     pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
     /// Its rewind history, if it has one or is meant to.
@@ -7359,15 +7077,15 @@ pub struct VolumeSummary {
     /// Name of the node on which a guest is attached. Empty if there is none.
     #[prost(string, tag = "300")]
     pub attached: ::prost::alloc::string::String,
-    /// The tag of the job that has created it and still uses it. Backup policies skip such a volume.
+    /// The tag of the job that has created it and still uses it. Plans skip such a volume.
     #[prost(string, optional, tag = "203")]
     pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
     /// Whether it is attached or published, or a guest is expected to reconnect to it.
     #[prost(bool, tag = "204")]
     pub in_use: bool,
-    /// Identifies the volumes that are captured at one instant, such as the disks of a guest. Empty if it has no group.
+    /// Name of its guest, as in `GuestSummary`. The volumes of a guest are captured at one instant.
     #[prost(string, tag = "205")]
-    pub rewind_group: ::prost::alloc::string::String,
+    pub guest: ::prost::alloc::string::String,
 }
 impl ::prost::Name for VolumeSummary {
     const NAME: &'static str = "VolumeSummary";
@@ -8179,130 +7897,6 @@ impl ::prost::Name for FlattenVolumeRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.FlattenVolumeRequest".into()
-    }
-}
-/// Request of the `ListRestorePoints` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRestorePointsRequest {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ListRestorePointsRequest {
-    const NAME: &'static str = "ListRestorePointsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListRestorePointsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListRestorePointsRequest".into()
-    }
-}
-/// The state of a volume, and the points that it can return to.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RestorePoints {
-    /// Volume name.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The volume's problems, each with its remedy.
-    #[prost(string, repeated, tag = "2")]
-    pub findings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The usable points, newest first.
-    #[prost(message, repeated, tag = "3")]
-    pub points: ::prost::alloc::vec::Vec<RestorePoint>,
-    /// Whether the volume exists outside the trash, so that a recovery would replace its contents.
-    #[prost(bool, tag = "4")]
-    pub exists: bool,
-}
-impl ::prost::Name for RestorePoints {
-    const NAME: &'static str = "RestorePoints";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RestorePoints".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RestorePoints".into()
-    }
-}
-/// A snapshot or a backup that can be restored.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RestorePoint {
-    /// `VOLUME@SNAPSHOT`, or the id of the backup.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The repository of a backup. Unset for a snapshot.
-    #[prost(string, optional, tag = "2")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// When it was taken, in Unix milliseconds. The clock may have been wrong, so this does not order the points.
-    #[prost(uint64, tag = "3")]
-    pub taken_ms: u64,
-    /// Whether `latest-snapshot` or `latest-backup` selects it.
-    #[prost(bool, tag = "4")]
-    pub latest: bool,
-}
-impl ::prost::Name for RestorePoint {
-    const NAME: &'static str = "RestorePoint";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RestorePoint".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RestorePoint".into()
-    }
-}
-/// Request of the `RecoverVolume` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecoverVolumeRequest {
-    /// Volume name. The volume need not exist any more.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The name of a `RestorePoint`, `latest-snapshot` or `latest-backup`.
-    #[prost(string, tag = "2")]
-    pub from: ::prost::alloc::string::String,
-    /// If not empty, a new volume with this name gets the contents, and the volume stays as it is.
-    #[prost(string, tag = "3")]
-    pub new_name: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "4")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// The repository of the point. It matters only if several have the backup, as after a repository was copied.
-    #[prost(string, optional, tag = "5")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for RecoverVolumeRequest {
-    const NAME: &'static str = "RecoverVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecoverVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecoverVolumeRequest".into()
-    }
-}
-/// The result of the job that `RecoverVolume` starts.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeRecovered {
-    /// The volume that has the restored contents.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The point that was restored.
-    #[prost(message, optional, tag = "2")]
-    pub point: ::core::option::Option<RestorePoint>,
-    /// The snapshot or the volume that keeps the previous contents, if any were replaced.
-    #[prost(string, optional, tag = "3")]
-    pub previous: ::core::option::Option<::prost::alloc::string::String>,
-    /// Notes on anything that the recovery did not carry over, each with its remedy.
-    #[prost(string, repeated, tag = "4")]
-    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for VolumeRecovered {
-    const NAME: &'static str = "VolumeRecovered";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeRecovered".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeRecovered".into()
     }
 }
 /// A volume's hold, without its ticket.
@@ -10529,8 +10123,8 @@ pub enum ConfigKind {
     Unspecified = 0,
     /// A pool of drives.
     Pool = 1,
-    /// A snapshot policy.
-    Policy = 2,
+    /// A protection plan.
+    Plan = 2,
     /// A class.
     Class = 3,
     /// A project.
@@ -10553,7 +10147,7 @@ impl ConfigKind {
         match self {
             Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
             Self::Pool => "CONFIG_KIND_POOL",
-            Self::Policy => "CONFIG_KIND_POLICY",
+            Self::Plan => "CONFIG_KIND_PLAN",
             Self::Class => "CONFIG_KIND_CLASS",
             Self::Project => "CONFIG_KIND_PROJECT",
             Self::Volume => "CONFIG_KIND_VOLUME",
@@ -10567,7 +10161,7 @@ impl ConfigKind {
         match value {
             "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
             "CONFIG_KIND_POOL" => Some(Self::Pool),
-            "CONFIG_KIND_POLICY" => Some(Self::Policy),
+            "CONFIG_KIND_PLAN" => Some(Self::Plan),
             "CONFIG_KIND_CLASS" => Some(Self::Class),
             "CONFIG_KIND_PROJECT" => Some(Self::Project),
             "CONFIG_KIND_VOLUME" => Some(Self::Volume),
@@ -10644,6 +10238,443 @@ impl DaemonKind {
             "DAEMON_KIND_UNSPECIFIED" => Some(Self::Unspecified),
             "DAEMON_KIND_BLOCKD" => Some(Self::Blockd),
             "DAEMON_KIND_METAD" => Some(Self::Metad),
+            _ => None,
+        }
+    }
+}
+/// Response of the `ListGuests` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Guests {
+    /// The existing guests by name, and then the absent ones.
+    #[prost(message, repeated, tag = "1")]
+    pub guests: ::prost::alloc::vec::Vec<GuestSummary>,
+}
+impl ::prost::Name for Guests {
+    const NAME: &'static str = "Guests";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Guests".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Guests".into()
+    }
+}
+/// A guest.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestSummary {
+    /// Its name, such as `vm-100` or `lab/shop`. `:OWNER` follows if two Proxmox VE clusters have such a guest.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its name in Proxmox VE, or its Kubernetes claim.
+    #[prost(string, tag = "2")]
+    pub title: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "GuestKind", tag = "3")]
+    pub kind: i32,
+    /// How well it is protected.
+    #[prost(enumeration = "GuestState", tag = "4")]
+    pub state: i32,
+    /// Its disks.
+    #[prost(message, repeated, tag = "5")]
+    pub disks: ::prost::alloc::vec::Vec<GuestDisk>,
+    /// The slots of the disks that are not captured with it, for example because they are outside blockd.
+    #[prost(string, repeated, tag = "6")]
+    pub unprotected_disks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The name of its plan.
+    #[prost(string, tag = "7")]
+    pub plan: ::prost::alloc::string::String,
+    /// The entry of `applies_to` through which it has that plan.
+    #[prost(string, tag = "8")]
+    pub plan_source: ::prost::alloc::string::String,
+    /// Whether one of its disks is in use.
+    #[prost(bool, tag = "9")]
+    pub in_use: bool,
+    /// The time of the newest backup of all its disks.
+    #[prost(uint64, optional, tag = "10")]
+    pub last_backup_ms: ::core::option::Option<u64>,
+    /// A sentence for each problem of its protection.
+    #[prost(string, repeated, tag = "11")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for GuestSummary {
+    const NAME: &'static str = "GuestSummary";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GuestSummary".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GuestSummary".into()
+    }
+}
+/// A disk of a guest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuestDisk {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Its key in the configuration, such as `scsi0` or `tpmstate0`.
+    #[prost(string, tag = "2")]
+    pub slot: ::prost::alloc::string::String,
+    /// Its size.
+    #[prost(uint64, tag = "3")]
+    pub size_bytes: u64,
+}
+impl ::prost::Name for GuestDisk {
+    const NAME: &'static str = "GuestDisk";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GuestDisk".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GuestDisk".into()
+    }
+}
+/// Request of the `ShowTimeline` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowTimelineRequest {
+    /// Name of the guest, or of one of its disks for only that disk. It need not exist any more.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShowTimelineRequest {
+    const NAME: &'static str = "ShowTimelineRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowTimelineRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowTimelineRequest".into()
+    }
+}
+/// Response of the `ShowTimeline` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestTimeline {
+    /// The guest.
+    #[prost(message, optional, tag = "1")]
+    pub guest: ::core::option::Option<GuestSummary>,
+    /// The points, newest first.
+    #[prost(message, repeated, tag = "2")]
+    pub points: ::prost::alloc::vec::Vec<TimelinePoint>,
+    /// The problems of its disks, each with its remedy.
+    #[prost(string, repeated, tag = "3")]
+    pub findings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for GuestTimeline {
+    const NAME: &'static str = "GuestTimeline";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GuestTimeline".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GuestTimeline".into()
+    }
+}
+/// A state to which a guest can return.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TimelinePoint {
+    /// The value for `RestoreGuestRequest.point`. For minutes, it names the last one.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "PointKind", tag = "2")]
+    pub kind: i32,
+    /// When it was captured. For minutes, the start of the last one.
+    #[prost(uint64, tag = "3")]
+    pub taken_ms: u64,
+    /// For minutes, the start of the first one.
+    #[prost(uint64, optional, tag = "4")]
+    pub first_ms: ::core::option::Option<u64>,
+    /// The repository of a backup.
+    #[prost(string, optional, tag = "5")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The disks that it contains.
+    #[prost(message, repeated, tag = "6")]
+    pub disks: ::prost::alloc::vec::Vec<GuestDisk>,
+    /// Whether the guest's file systems were frozen.
+    #[prost(bool, tag = "7")]
+    pub frozen: bool,
+    /// Whether it includes the guest's configuration.
+    #[prost(bool, tag = "8")]
+    pub has_configuration: bool,
+    /// Whether it belongs to an earlier guest with this name, so that it can only be restored as a new guest.
+    #[prost(bool, tag = "9")]
+    pub other_guest: bool,
+    /// Why it cannot be restored as a whole, for example because a disk is missing or damaged.
+    #[prost(string, tag = "10")]
+    pub problem: ::prost::alloc::string::String,
+}
+impl ::prost::Name for TimelinePoint {
+    const NAME: &'static str = "TimelinePoint";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TimelinePoint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TimelinePoint".into()
+    }
+}
+/// Request of the `RestoreGuest` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreGuestRequest {
+    /// As in `ShowTimelineRequest`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The id of a point, a minute such as `2026-11-22T14:32Z`, `latest-snapshot`, `latest-backup` or `trash`.
+    #[prost(string, tag = "2")]
+    pub point: ::prost::alloc::string::String,
+    /// Whether to create a new guest, and leave the original as it is.
+    #[prost(bool, tag = "3")]
+    pub copy: bool,
+    /// The name of the new guest, which implies `copy`. The default is a free id, or the name with `-copy`.
+    #[prost(string, tag = "4")]
+    pub new_name: ::prost::alloc::string::String,
+    /// Whether to leave the stored configuration out.
+    #[prost(bool, tag = "5")]
+    pub disks_only: bool,
+    /// The Proxmox VE storage for new disks. The default is the original one, or else the only one of blockd.
+    #[prost(string, tag = "6")]
+    pub storage: ::prost::alloc::string::String,
+    /// The ids of the `HostSetting`s to restore.
+    #[prost(string, repeated, tag = "7")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The ids of those to leave out.
+    #[prost(string, repeated, tag = "8")]
+    pub omit: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "9")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RestoreGuestRequest {
+    const NAME: &'static str = "RestoreGuestRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RestoreGuestRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RestoreGuestRequest".into()
+    }
+}
+/// The result of a restore.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestRestored {
+    /// Name of the guest that has the restored state.
+    #[prost(string, tag = "1")]
+    pub guest: ::prost::alloc::string::String,
+    /// The id of the point that was restored.
+    #[prost(string, tag = "2")]
+    pub point: ::prost::alloc::string::String,
+    /// The restored disks.
+    #[prost(message, repeated, tag = "3")]
+    pub disks: ::prost::alloc::vec::Vec<GuestDisk>,
+    /// The id of the point that keeps the replaced state.
+    #[prost(string, optional, tag = "4")]
+    pub previous: ::core::option::Option<::prost::alloc::string::String>,
+    /// A sentence for each thing that was left out or needs attention.
+    #[prost(string, repeated, tag = "5")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for GuestRestored {
+    const NAME: &'static str = "GuestRestored";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GuestRestored".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GuestRestored".into()
+    }
+}
+/// Request of the `ListHostSettings` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListHostSettingsRequest {
+    /// Id of the restore's job.
+    #[prost(uint64, tag = "1")]
+    pub job: u64,
+}
+impl ::prost::Name for ListHostSettingsRequest {
+    const NAME: &'static str = "ListHostSettingsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListHostSettingsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListHostSettingsRequest".into()
+    }
+}
+/// Response of the `ListHostSettings` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HostSettings {
+    /// The settings that were neither allowed nor omitted.
+    #[prost(message, repeated, tag = "1")]
+    pub settings: ::prost::alloc::vec::Vec<HostSetting>,
+}
+impl ::prost::Name for HostSettings {
+    const NAME: &'static str = "HostSettings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostSettings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostSettings".into()
+    }
+}
+/// A setting in a stored configuration that gives the guest access to its host.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct HostSetting {
+    /// `NAME:HASH`. The hash covers the value, so that a confirmation cannot apply to another.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Its name, such as `hookscript`.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Its value, which is untrusted text.
+    #[prost(string, tag = "3")]
+    pub value: ::prost::alloc::string::String,
+    /// A sentence that says what it permits.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for HostSetting {
+    const NAME: &'static str = "HostSetting";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostSetting".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostSetting".into()
+    }
+}
+/// The kinds of guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum GuestKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A VM of Proxmox VE.
+    Vm = 1,
+    /// A container of Proxmox VE.
+    Container = 2,
+    /// Volumes that share the label `guest`, or that are named like `NAME-disk-0`.
+    Group = 3,
+    /// A single volume.
+    Volume = 4,
+}
+impl GuestKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "GUEST_KIND_UNSPECIFIED",
+            Self::Vm => "GUEST_KIND_VM",
+            Self::Container => "GUEST_KIND_CONTAINER",
+            Self::Group => "GUEST_KIND_GROUP",
+            Self::Volume => "GUEST_KIND_VOLUME",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GUEST_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "GUEST_KIND_VM" => Some(Self::Vm),
+            "GUEST_KIND_CONTAINER" => Some(Self::Container),
+            "GUEST_KIND_GROUP" => Some(Self::Group),
+            "GUEST_KIND_VOLUME" => Some(Self::Volume),
+            _ => None,
+        }
+    }
+}
+/// How well a guest is protected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum GuestState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Its plan is up to date.
+    Protected = 1,
+    /// Its plan has yet to take the first snapshot or backup.
+    Waiting = 2,
+    /// A run of its plan is late or has failed.
+    Behind = 3,
+    /// Its plan is up to date, but some of its disks are outside blockd.
+    Partial = 4,
+    /// It has no plan, or one that keeps nothing.
+    Unprotected = 5,
+    /// It exists only in the trash or in backups.
+    Absent = 6,
+}
+impl GuestState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "GUEST_STATE_UNSPECIFIED",
+            Self::Protected => "GUEST_STATE_PROTECTED",
+            Self::Waiting => "GUEST_STATE_WAITING",
+            Self::Behind => "GUEST_STATE_BEHIND",
+            Self::Partial => "GUEST_STATE_PARTIAL",
+            Self::Unprotected => "GUEST_STATE_UNPROTECTED",
+            Self::Absent => "GUEST_STATE_ABSENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GUEST_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "GUEST_STATE_PROTECTED" => Some(Self::Protected),
+            "GUEST_STATE_WAITING" => Some(Self::Waiting),
+            "GUEST_STATE_BEHIND" => Some(Self::Behind),
+            "GUEST_STATE_PARTIAL" => Some(Self::Partial),
+            "GUEST_STATE_UNPROTECTED" => Some(Self::Unprotected),
+            "GUEST_STATE_ABSENT" => Some(Self::Absent),
+            _ => None,
+        }
+    }
+}
+/// The kinds of point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PointKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Consecutive minutes of the rewind history.
+    Minute = 1,
+    /// A snapshot.
+    Snapshot = 2,
+    /// A backup.
+    Backup = 3,
+    /// Disks in the trash.
+    Trash = 4,
+    /// The state that a restore has replaced.
+    Replaced = 5,
+}
+impl PointKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "POINT_KIND_UNSPECIFIED",
+            Self::Minute => "POINT_KIND_MINUTE",
+            Self::Snapshot => "POINT_KIND_SNAPSHOT",
+            Self::Backup => "POINT_KIND_BACKUP",
+            Self::Trash => "POINT_KIND_TRASH",
+            Self::Replaced => "POINT_KIND_REPLACED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "POINT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "POINT_KIND_MINUTE" => Some(Self::Minute),
+            "POINT_KIND_SNAPSHOT" => Some(Self::Snapshot),
+            "POINT_KIND_BACKUP" => Some(Self::Backup),
+            "POINT_KIND_TRASH" => Some(Self::Trash),
+            "POINT_KIND_REPLACED" => Some(Self::Replaced),
             _ => None,
         }
     }
@@ -10907,6 +10938,71 @@ impl ::prost::Name for Committed {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Committed".into()
+    }
+}
+/// Request of the `ReportGuest` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct ReportGuestRequest {
+    /// The guest. The leader fills in the ids of the volumes.
+    #[prost(message, optional, tag = "1")]
+    pub record: ::core::option::Option<super::rows::GuestRecord>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ReportGuestRequest {
+    const NAME: &'static str = "ReportGuestRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReportGuestRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReportGuestRequest".into()
+    }
+}
+/// Request of the `ReadGuestRecord` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadGuestRecordRequest {
+    /// The number of the record. Without it, the other fields name a snapshot.
+    #[prost(uint64, optional, tag = "1")]
+    pub record: ::core::option::Option<u64>,
+    /// The snapshot's branch.
+    #[prost(uint64, tag = "2")]
+    pub branch: u64,
+    /// The snapshot's generation.
+    #[prost(uint32, tag = "3")]
+    pub generation: u32,
+}
+impl ::prost::Name for ReadGuestRecordRequest {
+    const NAME: &'static str = "ReadGuestRecordRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReadGuestRecordRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReadGuestRecordRequest".into()
+    }
+}
+/// Response of the `ReadGuestRecord` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+#[prost(skip_debug)]
+pub struct RecordedGuest {
+    /// The record, if there is one.
+    #[prost(message, optional, tag = "1")]
+    pub record: ::core::option::Option<super::rows::GuestRecord>,
+    /// For a snapshot, the description that its backup gets.
+    #[prost(message, optional, tag = "2")]
+    pub guest: ::core::option::Option<super::rows::BackupGuest>,
+}
+impl ::prost::Name for RecordedGuest {
+    const NAME: &'static str = "RecordedGuest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecordedGuest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecordedGuest".into()
     }
 }
 /// Request of the `SubmitWork` call.
@@ -11222,7 +11318,7 @@ pub struct VolumeBackup {
     /// The name of the cluster that made it.
     #[prost(string, tag = "2")]
     pub cluster: ::prost::alloc::string::String,
-    /// The policy that made it, if any.
+    /// `PLAN.REPOSITORY`, if a plan made it.
     #[prost(string, tag = "3")]
     pub policy: ::prost::alloc::string::String,
     /// When its snapshot was taken.
@@ -11350,7 +11446,7 @@ pub struct VolumeCoverage {
     /// The state.
     #[prost(enumeration = "CoverageState", tag = "2")]
     pub state: i32,
-    /// The backup policies that select it.
+    /// The name of its plan, if that makes backups.
     #[prost(string, repeated, tag = "3")]
     pub policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The repository that holds `backup`.
@@ -11368,23 +11464,6 @@ impl ::prost::Name for VolumeCoverage {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.VolumeCoverage".into()
-    }
-}
-/// A list of backup policies.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupPolicies {
-    /// The policies, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub policies: ::prost::alloc::vec::Vec<BackupPolicy>,
-}
-impl ::prost::Name for BackupPolicies {
-    const NAME: &'static str = "BackupPolicies";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicies".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicies".into()
     }
 }
 /// A list of restore drills.
@@ -11890,146 +11969,6 @@ impl ::prost::Name for DeleteBackupsRequest {
         "/blockd.v1.DeleteBackupsRequest".into()
     }
 }
-/// The settings of a backup policy.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupPolicySpec {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Name of the repository. The default is the only one.
-    #[prost(string, optional, tag = "2")]
-    pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// A volume's name must match one of these patterns, unless there are none.
-    #[prost(string, repeated, tag = "3")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The conditions on the labels of its volumes. A policy needs patterns or a selector.
-    #[prost(string, optional, tag = "4")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether its volumes are snapshotted at the same instant.
-    #[prost(bool, tag = "5")]
-    pub group: bool,
-    /// When it runs, in the syntax of a snapshot policy.
-    #[prost(string, tag = "6")]
-    pub schedule: ::prost::alloc::string::String,
-    /// Which backups of each volume it retains. Without any rule, it retains all.
-    #[prost(message, optional, tag = "7")]
-    pub keep: ::core::option::Option<Retention>,
-    /// How many of its snapshots of each volume stay in the cluster. One always does.
-    #[prost(uint32, tag = "8")]
-    pub keep_local: u32,
-    /// The name of the hook that runs before the snapshot.
-    #[prost(string, optional, tag = "9")]
-    pub freeze: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the hook that runs after the snapshot.
-    #[prost(string, optional, tag = "10")]
-    pub thaw: ::core::option::Option<::prost::alloc::string::String>,
-    /// How long each of these hooks may run. The default is a minute.
-    #[prost(uint64, optional, tag = "11")]
-    pub hook_timeout_ms: ::core::option::Option<u64>,
-    /// When the newest backup of each volume is tested.
-    #[prost(string, optional, tag = "12")]
-    pub drill_schedule: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the hook that checks the restored volume in a drill.
-    #[prost(string, optional, tag = "13")]
-    pub drill_command: ::core::option::Option<::prost::alloc::string::String>,
-    /// How long that hook may run. The default is an hour.
-    #[prost(uint64, optional, tag = "14")]
-    pub drill_timeout_ms: ::core::option::Option<u64>,
-    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
-    #[prost(uint64, optional, tag = "15")]
-    pub bwlimit: ::core::option::Option<u64>,
-}
-impl ::prost::Name for BackupPolicySpec {
-    const NAME: &'static str = "BackupPolicySpec";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicySpec".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicySpec".into()
-    }
-}
-/// A policy that backs up volumes on a schedule.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupPolicy {
-    /// Its settings.
-    #[prost(message, optional, tag = "1")]
-    pub spec: ::core::option::Option<BackupPolicySpec>,
-    /// The volumes that it selects now.
-    #[prost(message, repeated, tag = "2")]
-    pub selected: ::prost::alloc::vec::Vec<SelectedVolume>,
-    /// When it last ran, if ever.
-    #[prost(uint64, tag = "3")]
-    pub last_run_ms: u64,
-    /// When it runs next.
-    #[prost(uint64, optional, tag = "4")]
-    pub next_run_ms: ::core::option::Option<u64>,
-    /// Whether any of its backups is overdue.
-    #[prost(bool, tag = "5")]
-    pub overdue: bool,
-    /// Whether any of its drills is overdue.
-    #[prost(bool, tag = "6")]
-    pub drill_overdue: bool,
-}
-impl ::prost::Name for BackupPolicy {
-    const NAME: &'static str = "BackupPolicy";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicy".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicy".into()
-    }
-}
-/// A volume of a backup policy, with its results in the policy's repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SelectedVolume {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// Its newest backup.
-    #[prost(message, optional, tag = "2")]
-    pub backup: ::core::option::Option<VolumeBackup>,
-    /// Why its latest backup failed, if it did.
-    #[prost(string, optional, tag = "3")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// Its latest drill.
-    #[prost(message, optional, tag = "4")]
-    pub drill: ::core::option::Option<Drill>,
-}
-impl ::prost::Name for SelectedVolume {
-    const NAME: &'static str = "SelectedVolume";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SelectedVolume".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SelectedVolume".into()
-    }
-}
-/// Request of the `SetBackupPolicy` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetBackupPolicyRequest {
-    /// The settings.
-    #[prost(message, optional, tag = "1")]
-    pub spec: ::core::option::Option<BackupPolicySpec>,
-    /// Whether a policy with this name may exist. The new retention then applies to its backups.
-    #[prost(bool, tag = "2")]
-    pub replace: bool,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "3")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetBackupPolicyRequest {
-    const NAME: &'static str = "SetBackupPolicyRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetBackupPolicyRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetBackupPolicyRequest".into()
-    }
-}
 /// Everything that deletes or overwrites data by itself.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Review {
@@ -12053,7 +11992,7 @@ impl ::prost::Name for Review {
 /// An object that an administrator should review after a restore of the metadata.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReviewItem {
-    /// Its kind and its name, such as `backup policy vms`.
+    /// Its kind and its name, such as `plan default`.
     #[prost(string, tag = "1")]
     pub object: ::prost::alloc::string::String,
     /// Its effect while the cluster is not paused.
@@ -12099,15 +12038,15 @@ impl ::prost::Name for ResumeClusterRequest {
 pub enum CoverageState {
     /// Not set, or a value of a later release.
     Unspecified = 0,
-    /// A policy selects it, and it has a backup.
+    /// A plan backs it up, and it has a backup.
     Protected = 1,
-    /// A policy selects it, but it has no intact backup yet.
+    /// A plan backs it up, but it has no intact backup yet.
     Waiting = 2,
-    /// A policy selects it, but a backup has failed or is overdue.
+    /// A plan backs it up, but a backup has failed or is overdue.
     Behind = 3,
-    /// No policy selects it. It may have earlier or manual backups.
+    /// No plan backs it up. It may have earlier or manual backups.
     Unprotected = 4,
-    /// No policy can select it, for example because it is a standby or a cold volume.
+    /// No plan can back it up, for example because it is a standby or a cold volume.
     Exempt = 5,
     /// It was deleted, or belongs to another cluster. Restore it by the id of its backup, because its name may be reused.
     Absent = 6,
@@ -14481,9 +14420,6 @@ pub struct Forms {
     /// The properties of volumes, classes and projects.
     #[prost(message, repeated, tag = "2")]
     pub properties: ::prost::alloc::vec::Vec<PropertyField>,
-    /// The presets of backup policies.
-    #[prost(message, repeated, tag = "3")]
-    pub backup_presets: ::prost::alloc::vec::Vec<BackupPreset>,
 }
 impl ::prost::Name for Forms {
     const NAME: &'static str = "Forms";
@@ -14547,29 +14483,6 @@ impl ::prost::Name for PropertyField {
         "/blockd.v1.PropertyField".into()
     }
 }
-/// A ready-made schedule and retention for a backup policy.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupPreset {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The schedule.
-    #[prost(string, tag = "2")]
-    pub schedule: ::prost::alloc::string::String,
-    /// The backups to retain.
-    #[prost(message, optional, tag = "3")]
-    pub keep: ::core::option::Option<Retention>,
-}
-impl ::prost::Name for BackupPreset {
-    const NAME: &'static str = "BackupPreset";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPreset".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPreset".into()
-    }
-}
 /// Request of the `PreviewSchedule` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PreviewScheduleRequest {
@@ -14590,7 +14503,7 @@ impl ::prost::Name for PreviewScheduleRequest {
 /// Response of the `PreviewSchedule` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SchedulePreview {
-    /// The next five times in Unix milliseconds, without a policy's jitter.
+    /// The next five times in Unix milliseconds.
     #[prost(uint64, repeated, tag = "1")]
     pub runs_ms: ::prost::alloc::vec::Vec<u64>,
 }
@@ -15036,6 +14949,270 @@ impl RegistrationAttempt {
         }
     }
 }
+/// The settings of a plan. A plan without rewind, snapshots and backups exempts its guests from protection.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlanSpec {
+    /// Its name, which has no dot.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Each is `cluster`, `project:NAME`, `class:NAME` or `guest:NAME`, and belongs to one plan at a time. A guest gets
+    /// the plan that names it, or else that of its class, its project or the cluster.
+    #[prost(string, repeated, tag = "2")]
+    pub applies_to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For how many milliseconds the state of every minute is kept, from a minute to 48 hours, or 0.
+    #[prost(uint64, tag = "3")]
+    pub rewind_ms: u64,
+    /// The snapshots, if it takes any.
+    #[prost(message, optional, tag = "4")]
+    pub snapshots: ::core::option::Option<PlanSnapshots>,
+    /// The backups, with at most one entry for each repository.
+    #[prost(message, repeated, tag = "5")]
+    pub backups: ::prost::alloc::vec::Vec<PlanBackups>,
+}
+impl ::prost::Name for PlanSpec {
+    const NAME: &'static str = "PlanSpec";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanSpec".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanSpec".into()
+    }
+}
+/// The snapshots of a plan.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanSnapshots {
+    /// Five cron fields, or `hourly`, `daily`, `weekly`, `monthly` or `yearly`. A time zone may follow, as in `daily  Europe/Berlin`. The default is UTC.
+    #[prost(string, tag = "1")]
+    pub schedule: ::prost::alloc::string::String,
+    /// Which snapshots are retained.
+    #[prost(message, optional, tag = "2")]
+    pub keep: ::core::option::Option<Retention>,
+}
+impl ::prost::Name for PlanSnapshots {
+    const NAME: &'static str = "PlanSnapshots";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanSnapshots".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanSnapshots".into()
+    }
+}
+/// The backups of a plan in one repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanBackups {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// When they are made, as in `PlanSnapshots`.
+    #[prost(string, tag = "2")]
+    pub schedule: ::prost::alloc::string::String,
+    /// Which backups are retained. At least one rule is needed.
+    #[prost(message, optional, tag = "3")]
+    pub keep: ::core::option::Option<Retention>,
+    /// When the newest backup of each guest is restored as a test.
+    #[prost(string, optional, tag = "4")]
+    pub test_schedule: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the hook that checks each restored volume in a test.
+    #[prost(string, optional, tag = "5")]
+    pub test_hook: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the hook that runs before a guest is captured.
+    #[prost(string, optional, tag = "6")]
+    pub freeze_hook: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the hook that runs afterwards, whatever has happened.
+    #[prost(string, optional, tag = "7")]
+    pub thaw_hook: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PlanBackups {
+    const NAME: &'static str = "PlanBackups";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanBackups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanBackups".into()
+    }
+}
+/// Response of the `ListPlans` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProtectionPlans {
+    /// The plans, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub plans: ::prost::alloc::vec::Vec<ProtectionPlan>,
+    /// A sensible plan for this cluster. Unset for a project's members.
+    #[prost(message, optional, tag = "2")]
+    pub suggested: ::core::option::Option<PlanSpec>,
+}
+impl ::prost::Name for ProtectionPlans {
+    const NAME: &'static str = "ProtectionPlans";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ProtectionPlans".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ProtectionPlans".into()
+    }
+}
+/// A plan and its state.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProtectionPlan {
+    /// Its settings.
+    #[prost(message, optional, tag = "1")]
+    pub spec: ::core::option::Option<PlanSpec>,
+    /// The guests to which it applies now.
+    #[prost(string, repeated, tag = "2")]
+    pub guests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// When it next takes snapshots.
+    #[prost(uint64, optional, tag = "3")]
+    pub next_snapshot_ms: ::core::option::Option<u64>,
+    /// When it next starts backups.
+    #[prost(uint64, optional, tag = "4")]
+    pub next_backup_ms: ::core::option::Option<u64>,
+    /// A sentence for each run that is late or has failed, with the reason.
+    #[prost(string, repeated, tag = "5")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes whose snapshot is more than a minute late.
+    #[prost(string, repeated, tag = "602")]
+    pub late_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ProtectionPlan {
+    const NAME: &'static str = "ProtectionPlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ProtectionPlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ProtectionPlan".into()
+    }
+}
+/// Request of the `PreviewPlan` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewPlanRequest {
+    /// The settings.
+    #[prost(message, optional, tag = "1")]
+    pub spec: ::core::option::Option<PlanSpec>,
+}
+impl ::prost::Name for PreviewPlanRequest {
+    const NAME: &'static str = "PreviewPlanRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PreviewPlanRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PreviewPlanRequest".into()
+    }
+}
+/// The effects that setting a plan would have.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlanPreview {
+    /// The guests to which it would apply.
+    #[prost(string, repeated, tag = "1")]
+    pub guests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The existing points that it would delete, and that are retained now.
+    #[prost(message, repeated, tag = "2")]
+    pub losses: ::prost::alloc::vec::Vec<PlanLoss>,
+    /// The value that `SetPlan` needs. Empty if there are no losses.
+    #[prost(string, tag = "3")]
+    pub confirmation: ::prost::alloc::string::String,
+    /// The likely cost.
+    #[prost(message, optional, tag = "4")]
+    pub cost: ::core::option::Option<PlanCost>,
+    /// A sentence for each other consequence, such as a guest that would no longer be backed up.
+    #[prost(string, repeated, tag = "5")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PlanPreview {
+    const NAME: &'static str = "PlanPreview";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanPreview".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanPreview".into()
+    }
+}
+/// The points that one guest would lose.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanLoss {
+    /// Name of the guest.
+    #[prost(string, tag = "1")]
+    pub guest: ::prost::alloc::string::String,
+    /// The number of minutes.
+    #[prost(uint64, tag = "2")]
+    pub minutes: u64,
+    /// The number of snapshots. Those of one instant count once.
+    #[prost(uint64, tag = "3")]
+    pub snapshots: u64,
+    /// The number of backups. Those of one instant count once.
+    #[prost(uint64, tag = "4")]
+    pub backups: u64,
+    /// The time of the oldest of these points.
+    #[prost(uint64, tag = "5")]
+    pub oldest_ms: u64,
+    /// The time of the newest.
+    #[prost(uint64, tag = "6")]
+    pub newest_ms: u64,
+}
+impl ::prost::Name for PlanLoss {
+    const NAME: &'static str = "PlanLoss";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanLoss".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanLoss".into()
+    }
+}
+/// An estimate of the space that a plan needs once its retention is reached.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanCost {
+    /// The data of its guests, in one copy.
+    #[prost(uint64, tag = "1")]
+    pub data_bytes: u64,
+    /// The space for rewind and snapshots, in all copies.
+    #[prost(uint64, tag = "2")]
+    pub cluster_bytes: u64,
+    /// The space in all repositories, before compression.
+    #[prost(uint64, tag = "3")]
+    pub repository_bytes: u64,
+    /// A sentence that states what the estimate assumes.
+    #[prost(string, tag = "4")]
+    pub assumption: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PlanCost {
+    const NAME: &'static str = "PlanCost";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanCost".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanCost".into()
+    }
+}
+/// Request of the `SetPlan` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetPlanRequest {
+    /// The settings.
+    #[prost(message, optional, tag = "1")]
+    pub spec: ::core::option::Option<PlanSpec>,
+    /// The value from `PreviewPlan`. Without it, a change that deletes points is refused.
+    #[prost(string, tag = "2")]
+    pub confirmation: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetPlanRequest {
+    const NAME: &'static str = "SetPlanRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetPlanRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetPlanRequest".into()
+    }
+}
 /// Addressing information of a Raft message. A metad rejects messages that are meant for another metad or
 /// another cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15271,9 +15448,12 @@ redacted!(SetAlertTargetRequest);
 redacted!(SetCacheRequest);
 redacted!(CacheSettings);
 redacted!(ApplyConfigRequest);
+redacted!(HostSetting);
 redacted!(BackupRows);
 redacted!(BackupCommit);
 redacted!(HoldChange);
+redacted!(ReportGuestRequest);
+redacted!(RecordedGuest);
 redacted!(SaveKitRequest);
 redacted!(KitFile);
 redacted!(ConfirmKitRequest);
@@ -15320,6 +15500,9 @@ words!(ConfigAction);
 words!(ConfigKind);
 words!(Severity);
 words!(DaemonKind);
+words!(GuestKind);
+words!(GuestState);
+words!(PointKind);
 words!(CoverageState);
 words!(Area);
 words!(Grade);

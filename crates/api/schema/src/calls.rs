@@ -233,6 +233,7 @@ mod tests {
             ("ExportKeys", Callers::CLUSTER_ADMINS),
             ("InviteUser", Callers::CLUSTER_ADMINS),
             ("ListBackupRows", metad_hosts),
+            ("ListHostSettings", Callers::CLUSTER_ADMINS),
             ("LogIn", metad_hosts),
             ("LogInWithOidc", metad_hosts),
             ("NodeService/Examinations", Callers::NODES),
@@ -240,6 +241,7 @@ mod tests {
             // The secret is new, and belongs to the caller.
             ("OfferTotp", Callers::VIEWERS),
             ("OpenKit", Callers::CLUSTER_ADMINS),
+            ("ReadGuestRecord", metad_hosts),
             ("ReadSite", metad_hosts),
             ("SaveKit", Callers::CLUSTER_ADMINS),
             ("ShowRepositoryAccess", Callers::CLUSTER_ADMINS),

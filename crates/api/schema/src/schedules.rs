@@ -5,7 +5,7 @@ use crate::rows::ScheduleRow;
 use schedule::{Retention, Schedule};
 
 impl ScheduleRow {
-    /// Returns a schedule that has no jitter and no selection, and keeps all results.
+    /// Returns a schedule that has no jitter, and keeps all results.
     pub fn new(name: &str, times: Vec<Schedule>, action: &impl prost::Name, created_ms: u64) -> ScheduleRow {
         ScheduleRow {
             name: name.to_owned(),
@@ -14,7 +14,6 @@ impl ScheduleRow {
             keep: Retention::default(),
             action: Any::of(action),
             created_ms,
-            selection: None,
         }
     }
 

@@ -7,6 +7,8 @@ use std::str::FromStr;
 pub const PVE_OWNER: &str = "pve.owner";
 /// The label with the ID of the Proxmox VE guest that has the volume as a disk.
 pub const PVE_GUEST: &str = "pve.guest";
+/// The label with the slot of that disk, such as `scsi0`.
+pub const PVE_DISK: &str = "pve.disk";
 
 /// Conditions on labels, all of which must hold.
 ///

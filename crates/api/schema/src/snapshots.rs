@@ -35,7 +35,7 @@ pub enum Keeper {
     User,
     /// A user who may erase data, because the snapshot may be the only copy of its contents.
     Administrator,
-    /// The retention of a snapshot policy.
+    /// The retention of a plan.
     Policy,
     /// The job or the mechanism that has taken it. It does not prevent the deletion of its volume.
     System,

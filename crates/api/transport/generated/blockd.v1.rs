@@ -734,7 +734,7 @@ pub mod cluster_service_client {
             crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/ClaimVolume", request.into_request()).await
         }
         /// Deletes a volume, and leaves its snapshots and clones usable. A volume with snapshots, other than those of
-        /// policies, is renamed to `NAME.deleted-ID`. Once it has none, it goes to the trash, which keeps it for its clones.
+        /// plans, is renamed to `NAME.deleted-ID`. Once it has none, it goes to the trash, which keeps it for its clones.
         pub async fn retire_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RetireVolumeRequest>,
@@ -755,49 +755,6 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Storage>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/DescribeStorage", request.into_request()).await
         }
-        /// Returns volumes to their state of a past minute, either all of them or none. Their current contents are kept in
-        /// snapshots. Fails while one of them is in use. `CloneVolume` clones a minute instead.
-        pub async fn rewind_volumes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RewindVolumesRequest>,
-        ) -> std::result::Result<tonic::Response<super::RolledBack>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.RewindService/RewindVolumes", request.into_request()).await
-        }
-        /// Clones the state that volumes had in a past minute, either all of them or none. They may be in use.
-        pub async fn clone_minute(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CloneMinuteRequest>,
-        ) -> std::result::Result<tonic::Response<super::ClonedVolumes>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.RewindService/CloneMinute", request.into_request()).await
-        }
-        /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
-        pub async fn create_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CreatePolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/CreatePolicy", request.into_request()).await
-        }
-        /// Lists snapshot policies.
-        pub async fn list_policies(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListPoliciesRequest>,
-        ) -> std::result::Result<tonic::Response<super::Policies>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/ListPolicies", request.into_request()).await
-        }
-        /// Deletes a snapshot policy.
-        pub async fn delete_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DeletePolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/DeletePolicy", request.into_request()).await
-        }
-        /// Attaches a snapshot policy to a volume, or detaches it.
-        pub async fn attach_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AttachPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/AttachPolicy", request.into_request()).await
-        }
         /// Limits the number of snapshots of a volume.
         pub async fn set_quota(
             &mut self,
@@ -813,7 +770,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.SnapshotService/CreateSnapshots", request.into_request()).await
         }
-        /// Creates snapshots of the volumes of several guests. The disks of one guest, or of any other rewind group, are sealed
+        /// Creates snapshots of the volumes of several guests. The disks of one guest are sealed
         /// at the same instant. A guest that fails does not stop the others, so check `failed` in the response, even in a dry run.
         pub async fn snapshot_volumes(
             &mut self,
@@ -1026,20 +983,6 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::FlattenVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/FlattenVolume", request.into_request()).await
-        }
-        /// Diagnoses a volume, which need not exist any more, and lists the snapshots and backups that it can return to.
-        pub async fn list_restore_points(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRestorePointsRequest>,
-        ) -> std::result::Result<tonic::Response<super::RestorePoints>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/ListRestorePoints", request.into_request()).await
-        }
-        /// Starts a job that returns a volume to a snapshot or a backup, and verifies it. The current contents are kept.
-        pub async fn recover_volume(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RecoverVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.VolumeService/RecoverVolume", request.into_request()).await
         }
         /// Adds a target for alerts, or replaces all its settings.
         pub async fn set_alert_target(
@@ -1337,6 +1280,35 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
         }
+        /// Lists the guests, including those that exist only in the trash or in backups.
+        pub async fn list_guests(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Guests>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.GuestService/ListGuests", request.into_request()).await
+        }
+        /// Lists every point to which a guest can return.
+        pub async fn show_timeline(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowTimelineRequest>,
+        ) -> std::result::Result<tonic::Response<super::GuestTimeline>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.GuestService/ShowTimeline", request.into_request()).await
+        }
+        /// Starts to restore a point, in place or as a new guest. Only an administrator of the cluster may restore a
+        /// configuration. The job's result is a `GuestRestored`.
+        pub async fn restore_guest(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RestoreGuestRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.GuestService/RestoreGuest", request.into_request()).await
+        }
+        /// Returns the settings that need a decision, after a restore has failed with E2861.
+        pub async fn list_host_settings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListHostSettingsRequest>,
+        ) -> std::result::Result<tonic::Response<super::HostSettings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.GuestService/ListHostSettings", request.into_request()).await
+        }
         /// Returns the state that every daemon follows, optionally once it has changed. It has no secrets and no catalogs.
         pub async fn read_backup_state(
             &mut self,
@@ -1357,6 +1329,20 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::CommitBackupRowsRequest>,
         ) -> std::result::Result<tonic::Response<super::Committed>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupDaemonService/CommitBackupRows", request.into_request()).await
+        }
+        /// Stores the present configuration of a guest of Proxmox VE, unless it is unchanged.
+        pub async fn report_guest(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportGuestRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupDaemonService/ReportGuest", request.into_request()).await
+        }
+        /// Returns a stored configuration.
+        pub async fn read_guest_record(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadGuestRecordRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecordedGuest>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BackupDaemonService/ReadGuestRecord", request.into_request()).await
         }
         /// Queues work that a backup daemon has found, together with changes of rows.
         pub async fn submit_work(
@@ -1446,7 +1432,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Backups>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListBackups", request.into_request()).await
         }
-        /// Lists the latest backup of each volume that has one, or that a policy has selected.
+        /// Lists the latest backup of each volume that has one, or that a plan has selected.
         pub async fn list_latest_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
@@ -1516,34 +1502,6 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/DeleteBackups", request.into_request()).await
         }
-        /// Lists the backup policies.
-        pub async fn list_backup_policies(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::BackupPolicies>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ListBackupPolicies", request.into_request()).await
-        }
-        /// Creates or replaces a backup policy.
-        pub async fn set_backup_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetBackupPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/SetBackupPolicy", request.into_request()).await
-        }
-        /// Deletes a backup policy. Its backups and snapshots are kept, and no longer expire.
-        pub async fn delete_backup_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/DeleteBackupPolicy", request.into_request()).await
-        }
-        /// Runs a backup policy now, with its hooks and its retention.
-        pub async fn run_backup_policy(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/RunBackupPolicy", request.into_request()).await
-        }
         /// Lists everything that deletes or overwrites data by itself, and says whether it is paused.
         pub async fn show_review(
             &mut self,
@@ -1557,13 +1515,6 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::ResumeClusterRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ResumeCluster", request.into_request()).await
-        }
-        /// Ends the warning that no backup policy selects a volume any more.
-        pub async fn release_from_backups(
-            &mut self,
-            request: impl tonic::IntoRequest<super::NameRequest>,
-        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/ReleaseFromBackups", request.into_request()).await
         }
         /// Returns the health and capacity of the cluster.
         pub async fn status(
@@ -1678,6 +1629,44 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::EraseKeyRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.KeyService/EraseKey", request.into_request()).await
+        }
+        /// Lists the plans. A project's members see only those that can apply to their project.
+        pub async fn list_plans(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ProtectionPlans>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PlanService/ListPlans", request.into_request()).await
+        }
+        /// Returns what a plan would cost and what it would delete, and changes nothing.
+        pub async fn preview_plan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PreviewPlanRequest>,
+        ) -> std::result::Result<tonic::Response<super::PlanPreview>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PlanService/PreviewPlan", request.into_request()).await
+        }
+        /// Creates or replaces a plan.
+        pub async fn set_plan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetPlanRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PlanService/SetPlan", request.into_request()).await
+        }
+        /// Deletes a plan. Its snapshots and backups stay, and its rewind history expires at the usual age.
+        pub async fn delete_plan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PlanService/DeletePlan", request.into_request()).await
+        }
+        /// Starts the backups of a plan now, with its hooks and its retention.
+        pub async fn run_plan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.PlanService/RunPlan", request.into_request()).await
         }
     }
 }

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 
 /// The property with the volumes that were backed up as a group, with commas between them.
 pub const GROUP_MEMBERS: &str = "group_members";
+/// The property with the [`GuestRecord`], in JSON.
+pub const GUEST_RECORD: &str = "guest_record";
 /// The property that is present if the backup replaces its snapshot. No retention deletes it.
 pub const ARCHIVED: &str = "archived";
 /// The property with the bytes that one copy of the snapshot occupied.
@@ -70,6 +72,56 @@ pub struct VolumeSpec {
     pub properties: BTreeMap<String, String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
+}
+
+/// A [`rows::GuestRecord`] as the repository and the helper for Proxmox VE have it. It may contain secrets.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct GuestRecord {
+    owner: String,
+    pub(crate) vmid: u32,
+    kind: GuestKind,
+    uuid: String,
+    title: String,
+    disks: Vec<GuestDisk>,
+    outside: Vec<String>,
+    configuration: String,
+    firewall: String,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum GuestKind {
+    Vm,
+    Container,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct GuestDisk {
+    slot: String,
+    volume: String,
+}
+
+impl From<rows::GuestRecord> for GuestRecord {
+    fn from(row: rows::GuestRecord) -> GuestRecord {
+        let kind = if row.kind() == v1::GuestKind::Vm { GuestKind::Vm } else { GuestKind::Container };
+        let rows::GuestRecord { owner, vmid, uuid, title, disks, outside, configuration, firewall, .. } = row;
+        let disks =
+            disks.into_iter().map(|disk| GuestDisk { slot: disk.slot, volume: disk.volume }).collect();
+        GuestRecord { owner, vmid, kind, uuid, title, disks, outside, configuration, firewall }
+    }
+}
+
+impl From<GuestRecord> for rows::GuestRecord {
+    fn from(stored: GuestRecord) -> rows::GuestRecord {
+        let GuestRecord { owner, vmid, kind, uuid, title, disks, outside, configuration, firewall } = stored;
+        let kind = i32::from(match kind {
+            GuestKind::Vm => v1::GuestKind::Vm,
+            GuestKind::Container => v1::GuestKind::Container,
+        });
+        let convert = |GuestDisk { slot, volume }| rows::RecordedDisk { slot, volume, volume_id: 0 };
+        let disks = disks.into_iter().map(convert).collect();
+        rows::GuestRecord { owner, vmid, kind, uuid, title, disks, outside, configuration, firewall }
+    }
 }
 
 /// Everything that a recall needs.
@@ -418,6 +470,26 @@ mod tests {
         }"#;
         let spec: VolumeSpec = from_str(text).unwrap();
         assert_eq!(json!(spec), from_str::<Value>(text).unwrap());
+    }
+
+    #[test]
+    fn the_record_of_a_guest_keeps_its_json() {
+        let text = r#"{
+            "configuration": "hostname: web\n", "disks": [{"slot": "rootfs", "volume": "vm-100-disk-0"}],
+            "firewall": "[RULES]\n", "kind": "container", "outside": ["mp0"], "owner": "site", "title": "web",
+            "uuid": "", "vmid": 100
+        }"#;
+        let row = rows::GuestRecord::from(from_str::<GuestRecord>(text).unwrap());
+        assert_eq!(json!(GuestRecord::from(row)), from_str::<Value>(text).unwrap());
+    }
+
+    #[test]
+    fn the_properties_that_plans_have_replaced_are_not_restored() {
+        let text =
+            r#"{"properties": {"copies": "3", "rewind": "1h", "rewind_group": "g", "snapshot_policy": "p"}}"#;
+        let properties = [("volume".to_owned(), text.to_owned())].into();
+        let spec = crate::transfer::spec_of(&repository::Manifest { properties, ..Default::default() });
+        assert_eq!(Vec::from_iter(spec.properties.into_keys()), ["copies"]);
     }
 
     #[test]

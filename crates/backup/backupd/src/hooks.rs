@@ -259,6 +259,7 @@ mod tests {
             socket: PathBuf::new(),
             state_dir: path.clone(),
             hooks_dir: path.clone(),
+            proxmox_helper: PathBuf::new(),
             max_tasks: 1,
         };
         install(&path, "log.sh", &format!("echo \"$@\" >> {}", log.display()), 0o755);

@@ -106,7 +106,7 @@ impl Job {
         self.task().checkpoint()
     }
 
-    /// Changes the checkpoint, and stores it for later attempts and for the cleanup. Viewers can read it.
+    /// Changes the checkpoint, and stores it for later attempts and for the cleanup.
     ///
     /// # Errors
     ///

@@ -23,6 +23,7 @@
 //! | `proxmox_storages` | the shares that Proxmox VE knows |
 //! | `space` | reserving the space of a restore, and keeping its data thin |
 //! | `history` | the backups that belong to one volume, under all its names |
+//! | `guests` | recording, freezing and restoring the guests of Proxmox VE |
 //! | `hooks` | the executables that root has installed |
 //! | `export`, `cache` | serving backups over NBD, and caching their chunks |
 #![forbid(unsafe_code)]
@@ -34,6 +35,7 @@ mod connection;
 pub mod error;
 mod export;
 pub mod format;
+mod guests;
 mod history;
 mod hooks;
 pub mod job;

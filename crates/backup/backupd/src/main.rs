@@ -11,7 +11,7 @@ const EXAMPLES: &str = "Examples:
   blockd-backup
   blockd-backup --max-tasks 4 --log-format json
 
-The repositories and policies are part of the cluster's metadata. See docs/guides/backups.md.
+The repositories and plans are part of the cluster's metadata. See docs/guides/backups.md.
 After SIGTERM, other nodes continue this node's tasks.";
 
 #[derive(Parser)]

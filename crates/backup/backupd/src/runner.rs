@@ -47,7 +47,10 @@ fn is_background(work: &Work) -> bool {
 /// Returns whether the task is so short that it need not wait for a free slot.
 fn is_short(task: &Task) -> bool {
     task.cancel_requested
-        || matches!(task.work, Work::Connect(_) | Work::Scan(_) | Work::Delete(_) | Work::Metadata(_))
+        || matches!(
+            task.work,
+            Work::Connect(_) | Work::Scan(_) | Work::Delete(_) | Work::Metadata(_) | Work::Guest(_)
+        )
 }
 
 /// Returns after how many temporary failures in a row the work fails for good. The delay doubles after each, so a
@@ -204,6 +207,13 @@ impl Runner {
                 continue;
             }
             if self.must_defer(state, &task, waited) {
+                continue;
+            }
+            // Any daemon may end a cancelled step, because the guest's host may be gone.
+            if let Work::Guest(work) = &task.work
+                && !task.cancel_requested
+                && !self.daemon.guests.can_take(work)
+            {
                 continue;
             }
             if let Work::Backup(work) = &task.work
@@ -485,8 +495,10 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
     let end = |task: &mut Task| {
         task.set_state(state);
         task.failure = failure.clone().map(ErrorDetail::from);
-        // Every daemon receives the ended tasks with each change of the state, so they must be small.
-        task.checkpoint = None;
+        // The administrator still has to read the settings for which a guest's restore has failed.
+        if !matches!(work, Work::Guest(_)) {
+            task.checkpoint = None;
+        }
     };
     job.write(commit, end).await?;
     match failure {

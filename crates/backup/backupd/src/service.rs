@@ -33,6 +33,9 @@ pub struct Options {
     /// Directory with the executables that policies and drills can name.
     #[arg(long, value_name = "DIR", default_value = "/etc/blockd/hooks")]
     pub hooks_dir: PathBuf,
+    /// Program that lists, freezes and restores the guests of Proxmox VE. Other hosts do not have it.
+    #[arg(long, value_name = "PATH", default_value = "/usr/libexec/blockd-pve/guest", hide = true)]
+    pub proxmox_helper: PathBuf,
     /// Number of scheduled tasks that this node runs at once. As many again can run for restores and commands.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub max_tasks: u16,
@@ -49,6 +52,7 @@ pub struct Daemon {
     /// The NBD socket of this node's blockd.
     pub nbd_socket: PathBuf,
     pub(crate) cache: Arc<cache::Cache>,
+    pub(crate) guests: crate::guests::Guests,
     /// The tables of the packs of each repository, by its name.
     pub(crate) tables: Mutex<BTreeMap<String, repository::TableCache>>,
     pub(crate) state: watch::Sender<Arc<BackupState>>,

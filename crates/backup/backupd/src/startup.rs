@@ -1,7 +1,7 @@
 //! Starts the parts of the daemon, and stops them on a signal.
 
 use crate::service::{Daemon, Options, RETRY_INTERVAL};
-use crate::{cache, export, hooks, runner};
+use crate::{cache, export, guests, hooks, runner};
 use anyhow::Context;
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -86,7 +86,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         .with_context(|| format!("cannot listen on {}", options.socket.display()))?;
     platform::notify_ready();
     // An application may still be frozen, so this does not wait for the cluster.
-    hooks::thaw_leftovers(&options).await;
+    tokio::join!(guests::thaw_leftovers(&options), hooks::thaw_leftovers(&options));
     let blockd = tokio::select! {
         status = wait_for_blockd(&options) => status,
         _ = &mut stop => return Ok(()),
@@ -97,6 +97,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         nbd_socket: options.blockd_socket.with_file_name("").join(blockd.nbd_socket),
         options,
         cache: Arc::default(),
+        guests: Default::default(),
         tables: Default::default(),
         clock: watch::Sender::default(),
         state: watch::Sender::default(),
@@ -112,6 +113,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
             crate::checks::run(&daemon),
             crate::proxmox_storages::announce(&daemon),
             runner.run(),
+            guests::run(&daemon),
             crate::tiers::schedule(&daemon)
         );
     };

@@ -1,7 +1,7 @@
 //! Copies a snapshot into a repository, and a backup into a held volume.
 
 use crate::connection::Connection;
-use crate::format::{ALLOCATED, ARCHIVED, GROUP_MEMBERS, VolumeSpec};
+use crate::format::{ALLOCATED, ARCHIVED, GROUP_MEMBERS, GUEST_RECORD, GuestRecord, VolumeSpec};
 use crate::history::History;
 use crate::repositories::Repo;
 use crate::space::{self, Reservation};
@@ -9,9 +9,11 @@ use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
 use api::v1::{self, SnapshotPurpose};
 use bytes::Bytes;
+use client::control::Rpc;
 use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
 use repository::cluster::{CLUSTER_NAME, ENCRYPTED, POSITION, VOLUME_ID, VOLUME_SPEC};
+use repository::guest::{self, GUEST, INSTANT};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
 use schema::rows::{Position, Restored, Start};
 use std::collections::BTreeMap;
@@ -151,6 +153,7 @@ pub async fn back_up(
     properties
         .extend((options.members.len() > 1).then(|| (GROUP_MEMBERS.to_owned(), options.members.join(","))));
     properties.extend(options.is_only_copy.then(|| (ARCHIVED.to_owned(), "true".to_owned())));
+    properties.extend(guest_properties(daemon, snapshot).await?);
     let time = snapshot.created_ms / 1000;
     let request = BackupRequest {
         volume: volume.into(),
@@ -178,11 +181,31 @@ pub async fn back_up(
     Ok(manifest)
 }
 
+/// Returns what a backup records about the guest. Each disk has all of it, so that no backup depends on another.
+async fn guest_properties(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<BTreeMap<String, String>> {
+    let request =
+        v1::ReadGuestRecordRequest { record: None, branch: snapshot.branch, generation: snapshot.generation };
+    let found = daemon.control.call(request, Rpc::read_guest_record).await?;
+    let values = [
+        (GUEST, found.guest.map(guest::encode)),
+        (GUEST_RECORD, found.record.map(|record| serde_json::json!(GuestRecord::from(record)).to_string())),
+        (
+            INSTANT,
+            (snapshot.group != 0).then(|| format!("{}/{}", volumes::names(snapshot).1, snapshot.group)),
+        ),
+    ];
+    Ok(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect())
+}
+
 /// Returns what a backup records about its volume.
 #[must_use]
 pub fn spec_of(manifest: &Manifest) -> VolumeSpec {
     let spec = manifest.properties.get(VOLUME_SPEC).and_then(|json| serde_json::from_str(json).ok());
-    VolumeSpec { encrypted: manifest.properties.contains_key(ENCRYPTED), ..spec.unwrap_or_default() }
+    let mut spec: VolumeSpec = spec.unwrap_or_default();
+    spec.encrypted = manifest.properties.contains_key(ENCRYPTED);
+    // Plans have replaced these properties of 0.2.0.
+    spec.properties.retain(|key, _| !["snapshot_policy", "rewind", "rewind_group"].contains(&key.as_str()));
+    spec
 }
 
 /// The differences of a snapshot from an earlier one that has a backup.

@@ -252,7 +252,8 @@ pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
             .fix("stop that guest, and delete the volume or choose another name"));
     }
     let mut labels = new.spec.labels.clone();
-    // A restored copy is not a disk of the guest until Proxmox VE attaches it.
+    // A restored copy is not a disk of the guest until Proxmox VE or the restore of the guest makes it one.
+    labels.remove(schema::guests::LABEL);
     labels.remove(schema::selector::PVE_GUEST);
     // From now on, the hold and the checkpoint identify the volume as the job's.
     let config = v1::VolumeConfig { labels, created_by_job: Some(String::new()), ..Default::default() };

@@ -133,6 +133,8 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         cluster_id: manifest.cluster.clone(),
         sequence: if manifest.is_historical() { 0 } else { manifest.sequence() },
         position: position(manifest),
+        guest: crate::guest::decode(manifest),
+        instant: crate::guest::instant(manifest),
         lineage: Lineage::hash(&lineage(manifest)),
         volume_id: manifest.properties.get(VOLUME_ID).and_then(|id| id.parse().ok()).unwrap_or(0),
     }

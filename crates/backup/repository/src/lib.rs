@@ -24,6 +24,7 @@ mod control;
 mod directory;
 mod error;
 mod format;
+pub mod guest;
 mod loophole;
 pub mod metadata;
 mod mount;

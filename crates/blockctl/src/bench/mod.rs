@@ -103,7 +103,7 @@ impl Bench {
 
     fn volume_request(&self, near: u32) -> v1::CreateVolumeRequest {
         let project = self.project.as_ref().map(|project| format!("{project}/")).unwrap_or_default();
-        let fixed = [("expires_after", EXPIRES_AFTER), ("snapshot_policy", "none"), ("grow_up_to", "none")];
+        let fixed = [("expires_after", EXPIRES_AFTER), ("grow_up_to", "none")];
         let chosen = [("class", &self.class), ("pool", &self.pool)];
         let chosen = chosen.into_iter().filter_map(|(key, value)| Some((key, value.as_deref()?)));
         let properties = fixed.into_iter().chain(chosen).map(|(key, value)| (key.into(), value.into()));

@@ -45,6 +45,26 @@ impl ForKubernetes {
     }
 }
 
+/// Hands over volumes that have had claims, and adds the objects of all to the command's `output`.
+pub async fn hand_over_all(
+    control: &Control,
+    user: &str,
+    disks: &[v1::GuestDisk],
+    output: Output,
+) -> Result<Output> {
+    let mut items = Vec::new();
+    for disk in disks {
+        let rest = format!(
+            "{}, so only this remains for each disk: blockctl volume grant VOLUME {user} --kubernetes",
+            output.text
+        );
+        let objects = ClaimOptions::default().hand_over(control, &disk.volume, user, None).await;
+        let objects = objects.map_err(|error| error.cause(rest))?;
+        items.extend(objects["items"].as_array().into_iter().flatten().cloned());
+    }
+    Ok(with_objects(output, json!({"apiVersion": "v1", "kind": "List", "items": items})))
+}
+
 /// Turns the text into a YAML document for `kubectl`, with the command's message as a comment.
 pub fn with_objects(mut output: Output, objects: Value) -> Output {
     let yaml = serde_saphyr::to_string(&objects).expect("JSON values serialize");

@@ -2,7 +2,6 @@
 
 use crate::prelude::*;
 use api::v1::WriteMode;
-use proto::text::parse_duration;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum ProjectCommand {
@@ -41,7 +40,7 @@ pub enum ClassCommand {
     /// Create a class, which is a named set of properties for volumes.
     ///
     /// docs/reference/properties.md lists the properties.
-    #[command(after_help = examples!("class create database pool=nvme iops=20000 snapshot_policy=hourly"))]
+    #[command(after_help = examples!("class create database pool=nvme iops=20000"))]
     Create(NewDefinition),
     /// Change a class, which may be a preset.
     ///
@@ -145,17 +144,7 @@ impl Kind {
             _ => object,
         };
         let properties = values::unique_keys(pairs)?;
-        let mut shortens = false;
-        if let Some(new) = properties.get("rewind").filter(|_| mode == WriteMode::Update) {
-            let length = |text: &str| parse_duration(text).unwrap_or_default();
-            let old = self.find(context, &name).await?;
-            let own = old.properties.iter().find(|setting| setting.key == "rewind");
-            // The first value of a class overrides the windows that its volumes have from their projects.
-            shortens =
-                old.volumes > 0 && own.map_or(self == Kind::Class, |own| length(new) < length(&own.value));
-        }
-        let loss = text_if(shortens, " and drop any older rewind history");
-        let change = context.risky_change(&format!("{verb} {object}{loss}"), &name, shortens)?;
+        let change = context.change(&format!("{verb} {object}"))?;
         let request =
             v1::SetDefinitionRequest { name, mode: mode.into(), properties, request_id: request_id() };
         match self {

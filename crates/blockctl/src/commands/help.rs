@@ -8,7 +8,8 @@ pub type Group = (&'static str, &'static str);
 /// The commands that `blockctl --help` lists.
 pub const COMMON: &[Group] = &[
     ("Watch the cluster", "status doctor df top events job alert dashboard"),
-    ("Store and protect data", "volume snapshot backup repository kit"),
+    ("Protect guests", "plan timeline restore repository kit"),
+    ("Manage volumes", "volume snapshot backup"),
     ("Set up and maintain", "cluster node drive proxmox user config"),
     ("Try it out", "demo"),
 ];
@@ -27,7 +28,7 @@ pub const VOLUME: &[Group] = &[
     ("Create and delete", "create clone import export delete purge"),
     ("Change", "resize rename set label quota move flatten"),
     ("Use", "attach detach migrate grant revoke"),
-    ("Undo", "undelete rollback rewind recover"),
+    ("Undo", "undelete rollback"),
 ];
 
 /// Groups the help of the `root` command, with `all` commands or only the common ones.

@@ -24,14 +24,16 @@ mod kit;
 mod load;
 mod monitoring;
 mod node;
-pub mod policy;
+mod plan;
 mod pool;
 mod procedure;
 mod proxmox;
 mod recovery;
+mod restore;
 mod retention;
 pub mod snapshot;
 pub mod tiers;
+mod timeline;
 mod user;
 pub mod volume;
 
@@ -84,12 +86,17 @@ pub enum Command {
     /// Create, inspect, resize, clone and delete volumes.
     #[command(subcommand, after_help = examples!("volume create web --size 20GiB"))]
     Volume(volume::Command),
-    /// Create, schedule, export and delete snapshots.
+    /// Protect guests with rewind, snapshots and backups.
+    #[command(subcommand, after_help = examples!("plan set default --for cluster", "plan list"))]
+    Plan(plan::Command),
+    /// Create, export and delete snapshots.
     #[command(subcommand, after_help = examples!("snapshot create web@monday"))]
     Snapshot(snapshot::Command),
     /// Back up volumes to a repository, and restore them.
     #[command(subcommand, after_help = examples!("backup create web", "backup restore web --as web-restored"))]
     Backup(backup::Command),
+    Timeline(timeline::Timeline),
+    Restore(restore::Restore),
     /// Add and remove the repositories that receive backups.
     #[command(subcommand, after_help = examples!("repository add nas /mnt/nas/blockd"))]
     Repository(backup::repositories::Command),
@@ -105,7 +112,7 @@ pub enum Command {
     /// Manage projects, which group volumes under quotas and defaults.
     #[command(subcommand, after_help = examples!("project list"))]
     Project(definition::ProjectCommand),
-    /// Manage classes, which bundle a pool, copies, limits and a snapshot policy.
+    /// Manage classes, which bundle a pool, copies and limits.
     #[command(subcommand, after_help = examples!("class list"))]
     Class(definition::ClassCommand),
     /// Set up, rotate, export and erase the keys of encrypted volumes.
@@ -200,12 +207,15 @@ impl Command {
             Command::Node(command) => block_on(command.run(context)),
             Command::Drive(command) => block_on(command.run(context)),
             Command::Pool(command) => block_on(command.run(context)),
+            Command::Plan(command) => block_on(command.run(context)),
             Command::Volume(command) => command.run(context),
             Command::Snapshot(command) => command.run(context),
             Command::Standby(command) => block_on(command.run(context)),
             Command::Tier(command) => block_on(command.run(context)),
             Command::Lifecycle(command) => block_on(command.run(context)),
             Command::Backup(command) => block_on(command.run(context)),
+            Command::Timeline(args) => block_on(args.run(context)),
+            Command::Restore(args) => block_on(args.run(context)),
             Command::Repository(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
             Command::Class(command) => block_on(command.run(context)),

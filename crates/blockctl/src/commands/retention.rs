@@ -1,6 +1,5 @@
 //! The retention rules of snapshots and of backups.
 
-use crate::output::list;
 use api::v1;
 use schema::backups::Retention;
 
@@ -40,10 +39,40 @@ impl Keep {
     }
 }
 
-pub fn describe_retention(keep: Option<v1::Retention>) -> String {
+const RULES: [&str; 6] = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
+
+/// Parses rules such as `last=48,daily=90`.
+pub fn parse_rules(text: &str) -> Result<v1::Retention, String> {
+    let mut numbers: [Option<u32>; 6] = [None; 6];
+    for part in text.split(',') {
+        let (rule, number) = part.trim().split_once('=').ok_or("expected rules such as last=48,daily=90")?;
+        let index = RULES.iter().position(|known| *known == rule);
+        let index = index.ok_or_else(|| format!("the rules are {}", RULES.join(", ")))?;
+        let number = number.parse::<u32>().map_err(|_| format!("expected a number for {rule}"))?;
+        if numbers[index].replace(number).is_some() {
+            return Err(format!("{rule} is given twice"));
+        }
+    }
+    let [last, hourly, daily, weekly, monthly, yearly] = numbers.map(Option::unwrap_or_default);
+    Ok(v1::Retention { last, hourly, daily, weekly, monthly, yearly })
+}
+
+/// Formats rules as [`parse_rules`] takes them.
+pub fn format_rules(keep: Option<v1::Retention>) -> String {
     let v1::Retention { last, hourly, daily, weekly, monthly, yearly } = keep.unwrap_or_default();
-    let names = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
-    let rules = names.into_iter().zip([last, hourly, daily, weekly, monthly, yearly]);
+    let rules = RULES.into_iter().zip([last, hourly, daily, weekly, monthly, yearly]);
     let used = rules.filter(|(_, number)| *number > 0);
-    list(&Vec::from_iter(used.map(|(rule, number)| format!("{rule} {number}"))))
+    Vec::from_iter(used.map(|(rule, number)| format!("{rule}={number}"))).join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_rule_sets_its_own_period() {
+        let keep = parse_rules("yearly=6,monthly=5,weekly=4,daily=3,hourly=2,last=1").unwrap();
+        assert_eq!(keep, v1::Retention { last: 1, hourly: 2, daily: 3, weekly: 4, monthly: 5, yearly: 6 });
+        assert_eq!(parse_rules(&format_rules(Some(keep))), Ok(keep));
+    }
 }

@@ -1,6 +1,6 @@
 //! `blockctl snapshot`. The data transfer of `diff`, `export` and `import` is in [`crate::transfer`].
 
-use super::volume::select::Selection;
+use super::volume::select::{Selection, volume_or_disks};
 use super::volume::space::{self, SnapshotUsage};
 use crate::prelude::*;
 use crate::runtime::block_on;
@@ -115,9 +115,6 @@ pub enum Command {
         #[command(flatten)]
         socket: NbdSocket,
     },
-    /// Manage policies that create and expire snapshots on a schedule.
-    #[command(subcommand, after_help = examples!("snapshot policy list"))]
-    Policy(super::policy::Command),
 }
 
 impl Command {
@@ -131,7 +128,6 @@ impl Command {
             Command::Protect { name, until, force } => block_on(protect(context, &name, until, force)),
             Command::Label { name, labels } => block_on(label(context, &name, &labels)),
             Command::Diff { from, to, socket } => transfer::diff(context, &socket.nbd, &from, &to),
-            Command::Policy(command) => block_on(command.run(context)),
             Command::Export(args) => args.run(context),
             Command::Import { file, volume, copies, encrypt, socket } => {
                 transfer::import(context, &socket.nbd, &file, &volume, copies.unwrap_or(0), encrypt)
@@ -140,19 +136,20 @@ impl Command {
     }
 }
 
-/// Create snapshots of volumes.
+/// Create snapshots of guests or volumes.
 ///
 /// A snapshot contains every write that was acknowledged before the command started, and is durable when the
 /// command returns. The volume stays online. Every node exports the snapshot read-only as `VOLUME@SNAPSHOT`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "snapshot create web@monday",
+    "snapshot create vm-100@before-upgrade",
     "snapshot create db@backup db-log@backup --group --label app=shop --protect-until 30d",
     "snapshot create --selector app=shop --name monday --group",
     "snapshot create --all",
 ))]
 pub struct Create {
-    /// Snapshots to create.
+    /// Snapshots to create. The name of a guest, unless a volume has it too, stands for all its disks.
     #[arg(
         required_unless_present_any = ["selection", "all"],
         conflicts_with = "selection",
@@ -259,6 +256,12 @@ impl Create {
         if let Some(name) = &self.name {
             let volumes = self.selection.names(context).await?;
             self.names = volumes.iter().map(|volume| SnapshotName::new(volume, name)).collect();
+        } else {
+            let control = context.control()?.with_timeout(SEAL_TIMEOUT);
+            for name in std::mem::take(&mut self.names) {
+                let volumes = volume_or_disks(&control, &name.volume).await?;
+                self.names.extend(volumes.iter().map(|volume| SnapshotName::new(volume, &name.snapshot)));
+            }
         }
         let is_one_group = self.group || self.names.len() == 1;
         let timeout = if is_one_group { SEAL_TIMEOUT } else { BATCH_TIMEOUT };
@@ -436,7 +439,7 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
         ("Labels", labels_text(&snapshot.labels)),
         ("Group", group_text(snapshot)),
         ("Clones", list(&snapshot.clones)),
-        ("Policy", snapshot.policy.clone()),
+        ("Plan", snapshot.policy.clone()),
         ("ID", hex::encode(&snapshot.id)),
         ("Unconfirmed on", text_if(snapshot.unconfirmed > 0, count(snapshot.unconfirmed, "drive"))),
     ]);

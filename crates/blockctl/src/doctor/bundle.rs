@@ -31,7 +31,7 @@ const STATE: [(&str, &[&str]); 14] = [
     ("volumes", &["volume", "list"]),
     ("trash", &["volume", "list", "--trash"]),
     ("snapshots", &["snapshot", "list"]),
-    ("policies", &["snapshot", "policy", "list"]),
+    ("plans", &["plan", "list"]),
     ("jobs", &["job", "list"]),
     ("users", &["user", "list"]),
     ("tokens", &["token", "list"]),

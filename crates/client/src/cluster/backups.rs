@@ -114,34 +114,44 @@ impl Cluster {
         self.finish(self.control.call(request, Rpc::delete_backups).await?).await.map(drop)
     }
 
-    /// Creates or replaces a backup policy. Its retention also applies to the backups of the policy that it replaces.
+    /// Returns what a plan would cost and which points it would delete, and changes nothing.
     ///
     /// # Errors
     ///
-    /// Fails if the repository is not found, or if the name, a hook's name or the selector is invalid.
-    pub async fn set_backup_policy(&self, policy: v1::BackupPolicySpec) -> Result<()> {
-        let request =
-            v1::SetBackupPolicyRequest { spec: Some(policy), replace: true, request_id: request_id() };
-        Ok(self.control.call(request, Rpc::set_backup_policy).await.map(drop)?)
+    /// Fails if the plan is invalid, or if one of its repositories is not found.
+    pub async fn preview_plan(&self, plan: v1::PlanSpec) -> Result<v1::PlanPreview> {
+        Ok(self.control.call(v1::PreviewPlanRequest { spec: Some(plan) }, Rpc::preview_plan).await?)
     }
 
-    /// Returns the backup policies by name.
+    /// Creates or replaces a protection plan.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Cluster::preview_plan`], and if the plan would delete existing points, unless `confirmation` is
+    /// that of its preview.
+    pub async fn set_plan(&self, plan: v1::PlanSpec, confirmation: Option<String>) -> Result<()> {
+        let confirmation = confirmation.unwrap_or_default();
+        let request = v1::SetPlanRequest { spec: Some(plan), confirmation, request_id: request_id() };
+        Ok(self.control.call(request, Rpc::set_plan).await.map(drop)?)
+    }
+
+    /// Returns the plans by name.
     ///
     /// # Errors
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn list_backup_policies(&self) -> Result<Vec<v1::BackupPolicy>> {
-        Ok(self.control.call(v1::ListRequest {}, Rpc::list_backup_policies).await?.policies)
+    pub async fn list_plans(&self) -> Result<Vec<v1::ProtectionPlan>> {
+        Ok(self.control.call(v1::ListRequest {}, Rpc::list_plans).await?.plans)
     }
 
-    /// Deletes a backup policy. Its backups and snapshots are kept, and no longer expire.
+    /// Deletes a plan. Its backups and snapshots are kept, and no longer expire.
     ///
     /// # Errors
     ///
-    /// Fails if the policy is not found.
-    pub async fn delete_backup_policy(&self, name: &str) -> Result<()> {
+    /// Fails if the plan is not found.
+    pub async fn delete_plan(&self, name: &str) -> Result<()> {
         let request = v1::NameRequest { name: name.into(), request_id: request_id() };
-        Ok(self.control.call(request, Rpc::delete_backup_policy).await.map(drop)?)
+        Ok(self.control.call(request, Rpc::delete_plan).await.map(drop)?)
     }
 
     /// Returns the standbys by name. `lag_ms` gives the age of their data.

@@ -166,8 +166,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if the volume is not found or a value is invalid, and like [`Cluster::resize_volume`]. The pool,
-    /// encryption and the snapshot policy are refused, because they apply only to a new volume.
+    /// Fails if the volume is not found or a value is invalid, and like [`Cluster::resize_volume`]. The pool
+    /// and encryption are refused, because they apply only to a new volume.
     pub async fn update_volume(&self, volume: Volume) -> Result<v1::Volume> {
         let request = v1::SetVolumeRequest {
             name: volume.name.clone(),

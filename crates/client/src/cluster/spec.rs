@@ -47,11 +47,6 @@ macro_rules! property_methods {
         pub fn with_encryption(self, is_encrypted: bool) -> Self {
             self.with_property("encryption", if is_encrypted { "on" } else { "off" })
         }
-
-        /// Sets the snapshot policy that is attached to a new volume.
-        pub fn with_snapshot_policy(self, policy: &str) -> Self {
-            self.with_property("snapshot_policy", policy)
-        }
     };
 }
 

@@ -1,16 +1,15 @@
 //! The leader's CPU time and memory with many volumes.
 //!
-//! Every volume is attached, has a snapshot policy, and is in a named pool. Each of these adds work.
+//! Every volume is attached, has a plan with snapshots, and is in a named pool. Each of these adds work.
 
 use crate::cluster::{Cluster, PROCESS, drives_of};
 use crate::session::{self, Session};
 use crate::{Results, cpu_seconds};
 use cluster::core::placement::plan::Plan;
 use cluster::core::placement::planner::placement::{Candidate, Placer};
-use cluster::features::snapshots;
 use cluster::stored::setting_set::Setting;
 use cluster::stored::{
-    Attach, Class, Created, Detach, Drive, NodeDown, PolicyAttach, PoolAssign, SettingSet, VolumeCreate,
+    Attach, Class, Created, Detach, Drive, NodeDown, PoolAssign, SettingSet, VolumeCreate,
 };
 use cluster::{MetaState, Response};
 use proto::control::{MetaResponse, SessionKind, VolumeRef};
@@ -61,7 +60,6 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
         let row = &cluster.state.branches()[&branch];
         let epoch = row.epoch;
         let placement = row.placement;
-        let volume = row.volume;
         cluster.apply(Created {
             branch,
             epoch,
@@ -72,8 +70,6 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
             replacements: Vec::new(),
         });
         cluster.apply(Detach { branch, epoch, clean: true });
-        let policy = *snapshots::policies(&cluster.state).keys().next().expect("the caller created one");
-        cluster.apply(PolicyAttach { policy, volume });
         attach(cluster, branch);
     }
 }
@@ -126,13 +122,14 @@ fn background_percent(cluster: &mut Cluster) -> f64 {
 pub fn measure(volumes: u32) -> Results {
     let mut cluster = Cluster::new(NODES, DRIVE_BYTES);
     cluster.apply(SettingSet { setting: Some(Setting::DownOut(DOWN_OUT_DEFAULT.as_millis())) });
-    let policy = v1::CreatePolicyRequest {
+    let keep = Some(v1::Retention { last: 7, ..Default::default() });
+    let spec = v1::PlanSpec {
         name: "daily".into(),
-        schedules: vec!["0 3 * * *".into()],
-        retention: Some(v1::Retention { last: 7, ..Default::default() }),
+        applies_to: vec!["cluster".into()],
+        snapshots: Some(v1::PlanSnapshots { schedule: "0 3 * * *".into(), keep }),
         ..Default::default()
     };
-    cluster.call(rpc::CreatePolicy, policy);
+    cluster.call(rpc::SetPlan, v1::SetPlanRequest { spec: Some(spec), ..Default::default() });
     let memory_before = resident_mib();
     create_volumes(&mut cluster, volumes);
     let pool = "named".into();

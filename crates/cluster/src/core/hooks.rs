@@ -27,6 +27,12 @@ pub(crate) enum Fact<'a> {
     NodeRemoved(NodeId),
     /// No earlier guest of the branch may resume, because the contents may change behind it.
     GuestsInvalidated(BranchId),
+    /// A volume was added, renamed, removed or undeleted, or its labels or properties have changed.
+    VolumeChanged(VolumeId),
+    /// The command has made all its other changes, so a feature sees none of its intermediate states.
+    CommandEnded {
+        at: u64,
+    },
     /// A volume is gone for good. A feature now removes its rows for that volume.
     VolumeErased(VolumeId),
     BranchRemoved(BranchId),

@@ -3,9 +3,11 @@
 pub mod access;
 pub mod alerts;
 pub mod backups;
+pub mod guests;
 pub(crate) mod health;
 pub mod hosts;
 pub mod keys;
+pub mod plans;
 pub mod projects;
 pub mod publications;
 pub mod rewind;
@@ -52,8 +54,10 @@ macro_rules! features {
 features!(
     volumes,
     projects,
+    plans,
     snapshots,
     rewind,
+    guests,
     backups,
     tiers,
     publications,

@@ -5,6 +5,7 @@
 //! `node-n` and has one drive.
 
 pub(crate) mod fleet;
+pub(crate) mod plans;
 pub(crate) mod requests;
 
 use crate::core::placement::plan::Plan;

@@ -181,24 +181,6 @@ pub fn quota_request(name: &str, snapshots: u32) -> Request {
     Request::new(rpc::SetQuota, message)
 }
 
-/// Creates a policy that keeps its `last` snapshots.
-pub fn policy_request(name: &str, schedule: &str, jitter_ms: u64, last: u32) -> Request {
-    let message = v1::CreatePolicyRequest {
-        name: name.into(),
-        schedules: vec![schedule.into()],
-        jitter_ms,
-        retention: Some(v1::Retention { last, ..Default::default() }),
-        ..Default::default()
-    };
-    Request::new(rpc::CreatePolicy, message)
-}
-
-pub fn attach_policy_request(policy: &str, volume: &str) -> Request {
-    let message =
-        v1::AttachPolicyRequest { name: policy.into(), volume: volume.into(), ..Default::default() };
-    Request::new(rpc::AttachPolicy, message)
-}
-
 // Backups.
 
 pub fn backup_request(volume: &str) -> Request {

@@ -5,10 +5,11 @@
 
 use crate::stored::Balance;
 use crate::testing::fleet::{Fleet, Purpose, user};
+use crate::testing::plans::{empty_plan, snapshot_plan};
 use crate::testing::requests::{
-    attach_policy_request, backup_request, cancel_request, clone_message, delete_request,
-    delete_snapshot_request, flatten_request, policy_request, rename_request, restore_request,
-    retire_request, row_request, shrink_request, snapshot_name, snapshot_request,
+    backup_request, cancel_request, clone_message, delete_request, delete_snapshot_request, flatten_request,
+    rename_request, restore_request, retire_request, row_request, shrink_request, snapshot_name,
+    snapshot_request,
 };
 use crate::testing::{AdminResult, MIB, message_of};
 use crate::{AdminRefusal, AdminResponse, Caller, Request, Service};
@@ -39,7 +40,7 @@ fn member() -> Caller {
 }
 
 /// Returns a cluster in which an administrator has cloned volumes between `lab` and `zebra` in both directions. Both
-/// projects also have snapshots, a policy, backups, jobs and a volume in the trash.
+/// projects also have snapshots, a plan, backups, jobs and a volume in the trash.
 fn site() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.define(Owner::Class, "shared", "").unwrap();
@@ -65,11 +66,11 @@ fn site() -> Fleet {
     fleet.job_blocker = Some(JobBlocker::Snapshot { generation: Generation(1) });
     assert_eq!(message_of(rpc::FlattenVolume, fleet.admin(flatten_request("lab/clone"))).id, OWN_JOB);
 
-    fleet.code(policy_request("p", "yearly", 0, 1)).unwrap();
+    fleet.set_plan(snapshot_plan("p", "guest:lab/parent guest:zebra/parent", "yearly", 1));
+    fleet.set_plan(empty_plan(FOREIGN, "project:zebra"));
     fleet.code(row_request("r", &RepositoryConfig::default())).unwrap();
     fleet.code(row_request("node-1", &DaemonStatus::default())).unwrap();
     for name in ["lab/parent", "zebra/parent"] {
-        fleet.code(attach_policy_request("p", name)).unwrap();
         add_backup(&mut fleet, name);
         fleet.code(backup_request(name)).unwrap();
     }
@@ -184,8 +185,9 @@ fn no_response_or_refusal_names_a_volume_of_another_project() {
     // The search proves something only for the calls that had a name to hide.
     let lists = [
         "ListBackups",
+        "ListGuests",
         "ListJobs",
-        "ListPolicies",
+        "ListPlans",
         "ListProjects",
         "ListSnapshots",
         "ListTrash",
@@ -298,13 +300,13 @@ fn data_neither_enters_nor_leaves_the_project() {
         Request::new(rpc::StartRestore, request)
     };
     let recover = |name: &str, new_name: &str| {
-        let request = v1::RecoverVolumeRequest {
+        let request = v1::RestoreGuestRequest {
             name: name.into(),
-            from: "latest-backup".into(),
+            point: "latest-backup".into(),
             new_name: new_name.into(),
             ..Default::default()
         };
-        Request::new(rpc::RecoverVolume, request)
+        Request::new(rpc::RestoreGuest, request)
     };
     fleet.caller = Some(member());
     for request in [

@@ -8,12 +8,13 @@ use crate::stored::branch_job::BranchWork;
 use crate::stored::{
     AckedList, Assign, Attach, Branch, BranchJob, Class, Created, Detach, DetachParent, DriveMounted,
     DriveRetire, Flatten, ForkPoint, ForkPointDrop, HandOver, JobCancel, Migrate, NodeDown, NodeUp, Phase,
-    Place, PlaceItem, PolicyAttach, PolicyCreate, PolicyDetach, PolicyRun, Propose, Prune, PruneItem, Quota,
-    QuotaSet, Release, Replacement, ReplicasDeleted, RetentionListsAcked, Rollback, SealAbort, Sealed,
-    Shrunk, SnapshotCreate, SnapshotDelete, SnapshotItem, SnapshotRename, SnapshotState, ViewId,
-    VolumeCreate, VolumeDelete, VolumePurge, VolumeResize, VolumeRestore, VolumeShrink, VolumeTrash,
+    Place, PlaceItem, PolicyRun, Propose, Prune, PruneItem, Quota, QuotaSet, Release, Replacement,
+    ReplicasDeleted, RetentionListsAcked, Rollback, SealAbort, Sealed, Shrunk, SnapshotCreate,
+    SnapshotDelete, SnapshotItem, SnapshotRename, SnapshotState, ViewId, VolumeCreate, VolumeDelete,
+    VolumePurge, VolumeResize, VolumeRestore, VolumeShrink, VolumeTrash,
 };
 use crate::testing::fleet::Fleet;
+use crate::testing::plans::daily_plan_op;
 use crate::testing::{World, copies_op, drive_of};
 use crate::{MetaState, Op, Response};
 use proptest::prelude::*;
@@ -168,18 +169,11 @@ impl CommandBuilder<'_> {
     fn policy(&self) -> Op {
         // Until the policy is created, this is a schedule of another feature, which the commands must refuse.
         let policy = ScheduleId(self.state.header().last_schedule);
+        let keep = schedule::Retention { last: 1, ..Default::default() };
         let volume = self.volume();
         match self.n[1] % 8 {
-            0 => PolicyCreate {
-                name: "p".into(),
-                schedules: vec![schedule::Schedule::parse("daily").expect("the schedule is valid")],
-                jitter_ms: 0,
-                retention: schedule::Retention { last: 1, ..Default::default() },
-                max_snapshots: 1,
-            }
-            .into(),
-            1 => PolicyAttach { policy, volume }.into(),
-            2 => PolicyDetach { policy, volume }.into(),
+            0 | 1 => daily_plan_op(self.state, "cluster", keep).into(),
+            2 => daily_plan_op(self.state, "", keep).into(),
             3 => QuotaSet { volume, quota: Some(Quota { max: self.n[2] % 4, manual_only: self.late > 0 }) }
                 .into(),
             _ => {

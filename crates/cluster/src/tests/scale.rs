@@ -5,7 +5,7 @@
 use crate::core::placement::planner::placement::{Candidate, Placer};
 use crate::stored::{Assign, Class, Detach, VolumeCreate};
 use crate::testing::fleet::Fleet;
-use crate::testing::requests::{attach_policy_request, policy_request};
+use crate::testing::plans::snapshot_plan;
 use crate::testing::{World, created_op, drive_of};
 use crate::{Command, MetaState, Op};
 use proto::control::{MetaResponse, SessionKind};
@@ -85,10 +85,9 @@ fn a_large_cluster_notices_a_failure_in_time_and_counts_its_degraded_volumes() {
 #[test]
 fn a_policy_runs_on_each_of_many_volumes() {
     let mut fleet = Fleet::new(5);
-    fleet.admin(policy_request("p", "* * * * *", 20_000, 1)).expect("the policy is valid");
+    fleet.set_plan(snapshot_plan("p", "cluster", "* * * * *", 1));
     for volume in (0..110).map(|n| format!("v{n}")) {
         fleet.create(&volume, 16);
-        fleet.admin(attach_policy_request("p", &volume)).expect("the volume exists");
     }
     fleet.until("all have a snapshot", 90, |fleet| fleet.state.snapshots().len() == 110);
 }

@@ -2,12 +2,16 @@
 
 use super::parameters::KUBERNETES_PREFIX;
 use crate::access::{Access, FileSystem};
+use crate::failover::Kubernetes;
 use crate::v1::volume_capability::access_mode::Mode;
 use crate::{Result, v1};
 use schema::claim;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tonic::Status;
 
+/// The claims of a namespace that share a value of this label are one guest.
+const GUEST_LABEL: &str = "blockd.io/guest";
 const READ_WRITE_MANY: &str = "ReadWriteMany";
 const NOT_SHARED: &str =
     "ReadWriteMany is not a shared disk: a second pod that writes takes the volume from the first";
@@ -28,6 +32,27 @@ pub fn of_volume(
         labels.insert(claim::ACCESS.into(), READ_WRITE_MANY.into());
     }
     Ok(labels)
+}
+
+/// Adds the guest of the claim that `labels` describe, if it names one. Fails if Kubernetes does not answer, because the
+/// volume would otherwise be captured apart from its group without anyone noticing.
+pub async fn add_guest(kubernetes: Arc<Kubernetes>, labels: &mut BTreeMap<String, String>) -> Result<()> {
+    let (Some(namespace), Some(name)) =
+        (labels.get(claim::NAMESPACE).cloned(), labels.get(claim::NAME).cloned())
+    else {
+        return Ok(());
+    };
+    let read = move || match kubernetes.claim_label(&namespace, &name, GUEST_LABEL) {
+        // A namespace has no dot, so a claim cannot join the guest of another namespace.
+        Ok(group) => Ok(group.filter(|group| !group.is_empty()).map(|group| format!("{namespace}.{group}"))),
+        Err(error) => {
+            Err(Status::unavailable(format!("cannot read the labels of claim {namespace}/{name}: {error:#}")))
+        }
+    };
+    let guest =
+        tokio::task::spawn_blocking(read).await.map_err(|error| Status::internal(error.to_string()))??;
+    labels.extend(guest.map(|guest| (schema::guests::LABEL.to_owned(), guest)));
+    Ok(())
 }
 
 /// Refuses ReadWriteMany for a volume that was not created for it, as a handwritten PersistentVolume may ask.

@@ -14,6 +14,7 @@ mod snapshots;
 mod volumes;
 
 use crate::calls::{Calls, Lock, service};
+use crate::failover::Kubernetes;
 use crate::{Result, credential, names, v1};
 use backon::{ExponentialBuilder, Retryable};
 use cluster::Cluster;
@@ -33,11 +34,13 @@ pub struct Controller {
     calls: Arc<Calls>,
     credential: PathBuf,
     connection: Mutex<Option<(credential::Version, Cluster)>>,
+    /// `None` outside Kubernetes.
+    kubernetes: Option<Arc<Kubernetes>>,
 }
 
 impl Controller {
-    pub fn new(calls: Arc<Calls>, credential: PathBuf) -> Controller {
-        Controller { calls, credential, connection: Mutex::default() }
+    pub fn new(calls: Arc<Calls>, credential: PathBuf, kubernetes: Option<Kubernetes>) -> Controller {
+        Controller { calls, credential, connection: Mutex::default(), kubernetes: kubernetes.map(Arc::new) }
     }
 
     /// Returns a client that uses the current credential.
@@ -83,9 +86,6 @@ service! {
     impl controller_server::Controller for Controller;
 
     calls {
-        create_volume(CreateVolumeRequest) -> CreateVolumeResponse:
-            volumes::create,
-            |request| Lock::Volume(names::volume(request.parameters.get(names::PROJECT_KEY), &request.name));
         delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse:
             volumes::delete, |request| Lock::Volume(request.volume_id.clone());
         controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse:
@@ -104,6 +104,15 @@ service! {
             snapshots::create, |request| Lock::Snapshot(names::object(&request.name));
         delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse:
             snapshots::delete, |request| Lock::Snapshot(request.snapshot_id.clone());
+    }
+
+    async fn create_volume(
+        &self,
+        request: Request<v1::CreateVolumeRequest>,
+    ) -> Result<Response<v1::CreateVolumeResponse>> {
+        let request = request.into_inner();
+        let lock = Lock::Volume(names::volume(request.parameters.get(names::PROJECT_KEY), &request.name));
+        self.run("CreateVolume", lock, Request::new((request, self.kubernetes.clone())), volumes::create).await
     }
 
     async fn list_volumes(

@@ -40,14 +40,8 @@ pub fn parse_mutable(volume: &str, entries: &HashMap<String, String>) -> Result<
 /// Returns the properties that a StorageClass can set, by their keys in camel case.
 fn class_properties() -> BTreeMap<String, Property> {
     // Kubernetes decides about the size and the end of its volumes. `encrypted` stands for `encryption`, and `trash`
-    // for `claim_trash`. A rewind group would tie all volumes of the StorageClass together.
-    let excluded = [
-        Property::GrowUpTo,
-        Property::ExpiresAfter,
-        Property::Encryption,
-        Property::RewindGroup,
-        Property::ClaimTrash,
-    ];
+    // for `claim_trash`.
+    let excluded = [Property::GrowUpTo, Property::ExpiresAfter, Property::Encryption, Property::ClaimTrash];
     let camel_case = |key: &str| {
         let mut words = key.split('_');
         let first = words.next().unwrap_or_default().to_owned();
@@ -112,6 +106,12 @@ impl Parameters {
                 ("locality", "required") => parsed.locality_required = true,
                 ("locality", _) => return Err(invalid("preferred or required")),
                 (MKFS_OPTIONS_KEY, _) => parsed.mkfs_options = Some(value.clone()),
+                ("rewind" | "snapshotPolicy", _) => {
+                    return Err(Status::invalid_argument(format!(
+                        "plans have replaced the parameter {key}; remove it, give the StorageClass the parameter \
+                         class, and run: blockctl plan set NAME --for class:CLASS"
+                    )));
+                }
                 _ if let Some(property) = class_properties().get(key) => {
                     property.parse(value).ok_or_else(|| invalid(property.spec().values))?;
                     parsed.properties.insert(property.key().into(), value.clone());
@@ -267,6 +267,7 @@ mod tests {
     fn invalid_parameters_are_refused_with_the_alternatives() {
         let parse = |key: &str, value: &str| Parameters::parse(&[(key.into(), value.into())].into());
         assert!(parse("replicas", "2").unwrap_err().message().contains("class, copies"));
+        assert!(parse("snapshotPolicy", "daily").unwrap_err().message().contains("--for class:"));
         assert!(parse("copies", "0").unwrap_err().message().contains("from 1 to 5"));
         assert!(parse("encrypted", "yes").unwrap_err().message().contains("true or false"));
         assert!(parse("locality", "strict").unwrap_err().message().contains("preferred or required"));

@@ -68,7 +68,7 @@ impl Snapshot {
     }
 }
 
-/// Returns the snapshots that `filter` selects, except for those of policies and of read-only publications.
+/// Returns the snapshots that `filter` selects, except for those of plans and of read-only publications.
 async fn select(cluster: &Cluster, filter: impl Fn(&Snapshot) -> bool) -> Result<Vec<Snapshot>> {
     let mut all = cluster.snapshots("").await?;
     all.retain(|snapshot| {

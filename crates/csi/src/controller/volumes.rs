@@ -4,11 +4,13 @@ use super::cluster::{Cluster, found, retry_on};
 use super::parameters::{Parameters, Properties, SizeRange, parse_mutable};
 use super::{cold, labels, page, publications, snapshots};
 use crate::access::Access;
+use crate::failover::Kubernetes;
 use crate::v1::volume_content_source::Type as Source;
 use crate::{Result, condition, missing, names, required, signed, v1};
 use api::v1 as meta;
 use client::control::request_id;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tonic::{Code, Status};
 
 /// The fields of a `CreateVolumeRequest`, validated.
@@ -32,10 +34,13 @@ struct Origin {
     size: u64,
 }
 
-pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Result<v1::CreateVolumeResponse> {
+pub async fn create(
+    cluster: Cluster,
+    (request, kubernetes): (v1::CreateVolumeRequest, Option<Arc<Kubernetes>>),
+) -> Result<v1::CreateVolumeResponse> {
     let parameters = Parameters::parse(&request.parameters)?;
     let name = names::volume(parameters.project.as_ref(), required("name", &request.name)?);
-    let new = NewVolume {
+    let mut new = NewVolume {
         mutable: parse_mutable(&name, &request.mutable_parameters)?,
         name,
         minimum_size: minimum_size(&request.volume_capabilities)?,
@@ -48,6 +53,9 @@ pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Resul
     match found(cluster.volume(&new.name).await)? {
         Some(existing) => new.check_existing(&cluster, &existing).await?,
         None => {
+            if let Some(kubernetes) = kubernetes {
+                labels::add_guest(kubernetes, &mut new.labels).await?;
+            }
             let near = new.home_node(request.accessibility_requirements.as_ref(), &nodes)?;
             let result =
                 new.create(&cluster, near, &nodes).await.map_err(|error| explain_limits(&new.name, error));
@@ -171,7 +179,7 @@ impl NewVolume {
             }
         };
         match result {
-            // If the source is still there, then a class, project or policy of the StorageClass is missing.
+            // If the source is still there, then a class or project of the StorageClass is missing.
             Err(error) if error.code() == Code::NotFound && self.origin(cluster).await? == origin => {
                 Err(Status::invalid_argument(error.message()))
             }

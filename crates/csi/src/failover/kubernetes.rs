@@ -1,4 +1,4 @@
-//! The few requests to the Kubernetes API that a failover needs. All of them block.
+//! The few requests to the Kubernetes API that the controller needs. All of them block.
 
 use super::plan::{Node, Pod};
 use crate::names::DRIVER;
@@ -23,6 +23,11 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+fn is_name(name: &str) -> bool {
+    name.starts_with(char::is_alphanumeric)
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
+}
+
 /// Returns the volume that an entry of `status.volumesInUse` denotes, if it is one of blockd.
 pub fn volume_in_use(entry: &str) -> Option<&str> {
     entry.strip_prefix("kubernetes.io/csi/")?.strip_prefix(DRIVER)?.strip_prefix('^')
@@ -35,6 +40,12 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
+    /// Returns the directory of the pod's service account, or `None` outside Kubernetes.
+    pub fn own_account() -> Option<PathBuf> {
+        std::env::var_os("KUBERNETES_SERVICE_HOST")
+            .map(|_| "/var/run/secrets/kubernetes.io/serviceaccount".into())
+    }
+
     /// Finds the API server through the environment of a pod. `account` is the service account's directory.
     pub fn new(account: PathBuf) -> Result<Kubernetes> {
         let variable = |name: &str| {
@@ -154,11 +165,16 @@ impl Kubernetes {
         Ok((source["driver"] == DRIVER).then(|| text(&source["volumeHandle"]).to_owned()))
     }
 
+    /// Returns the value of a claim's label, unless the claim or the label is missing.
+    pub fn claim_label(&self, namespace: &str, claim: &str, key: &str) -> Result<Option<String>> {
+        ensure!(is_name(namespace), "{namespace:?} is not a namespace");
+        let claim = self.get(&format!("namespaces/{namespace}/persistentvolumeclaims"), claim)?;
+        Ok(claim["metadata"]["labels"][key].as_str().map(String::from))
+    }
+
     /// Returns an object or null. The name comes from a user, and must not change the request's path.
     fn get(&self, collection: &str, name: &str) -> Result<Value> {
-        let is_name = name.starts_with(char::is_alphanumeric)
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-        if is_name { self.send("GET", &format!("{collection}/{name}"), None) } else { Ok(Value::Null) }
+        if is_name(name) { self.send("GET", &format!("{collection}/{name}"), None) } else { Ok(Value::Null) }
     }
 
     /// Deletes a pod, but not a replacement of the same name. With `force`, Kubernetes does not wait for its kubelet.

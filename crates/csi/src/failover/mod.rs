@@ -9,10 +9,12 @@
 mod kubernetes;
 mod plan;
 
+pub use kubernetes::Kubernetes;
+
 use anyhow::{Context, Result};
 use api::v1::FenceHostRequest;
 use client::control::{Rpc, request_id};
-use kubernetes::{Kubernetes, volume_in_use};
+use kubernetes::volume_in_use;
 use plan::{Detector, Node, Pod};
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Nodes that Kubernetes reports as not ready.
+//! Nodes that Kubernetes reports as not ready, and the labels of claims. Both need a real API server.
 
 use crate::harness::{Plugin, Worker, can_mount, start_cluster};
 use crate::kubernetes::Kubernetes;
@@ -124,8 +124,31 @@ fn only_a_dead_node_loses_its_pods_and_one_that_is_cut_off_keeps_writing() -> Re
     let replacement = eventually(60, || claim("moved").on(&n3)?.start(&controller))?;
     ensure!(database.write(9).is_err(), "the dead node can still write");
     assert_eq!([replacement.read()?, writer.read()?, reader.read()?], [1, 2, 0]);
-    drop((controller, n1, n2, n3, kubernetes));
+    check_guests(&cluster, kubernetes, &controller)?;
+    drop((controller, n1, n2, n3));
     cluster.destroy()
+}
+
+/// Claims with the same label become one guest, and no volume is created while its label is unknown.
+fn check_guests(cluster: &Cluster, kubernetes: Kubernetes, controller: &Plugin) -> Result<()> {
+    let request = |name: &str| {
+        let mut request = Claim::new(name, "block").create(16);
+        for (key, value) in [("namespace", "default"), ("name", name)] {
+            request.parameters.insert(format!("csi.storage.k8s.io/pvc/{key}"), value.into());
+        }
+        request
+    };
+    let shop = json!({"blockd.io/guest": "shop"});
+    for (name, labels, guest) in
+        [("data", &shop, "default.shop"), ("wal", &shop, "default.shop"), ("alone", &json!({}), "alone")]
+    {
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}}});
+        kubernetes.create(CLAIMS, json!({"name": name, "labels": labels}), spec)?;
+        controller.call(request(name))?;
+        assert_eq!(cluster.show(name)?["guest"], guest);
+    }
+    drop(kubernetes);
+    controller.refuses(request("late"), tonic::Code::Unavailable, "labels of claim default/late")
 }
 
 fn fail_nodes(cluster: &Cluster, kubernetes: &Kubernetes, controller: &Plugin) -> Result<()> {

@@ -120,7 +120,10 @@ pub struct Plugin(Service);
 impl Plugin {
     pub fn controller(cluster: &Cluster) -> Result<Plugin> {
         let socket = cluster.path("controller.sock");
-        Service::start(Plugin::command(cluster, "controller", &socket), socket).map(Plugin)
+        let mut command = Plugin::command(cluster, "controller", &socket);
+        // The tests may themselves run in a pod.
+        command.env_remove("KUBERNETES_SERVICE_HOST");
+        Service::start(command, socket).map(Plugin)
     }
 
     /// Starts a controller that moves pods through the API server on this port of the loopback interface.

@@ -173,8 +173,9 @@ fn measure_rewind(cluster: &Cluster, database: &Database) -> Result<()> {
     let minutes: i64 = std::env::var("BLOCKD_REWIND_MINUTES").map_or(Ok(1), |text| text.parse())?;
     let without = throughput(database, minutes)?;
     for volume in ["data", "wal"] {
-        cluster.ctl(&format!("volume set {volume} rewind=24h rewind_group=db"))?;
+        cluster.ctl(&format!("volume label {volume} guest=db"))?;
     }
+    cluster.ctl("plan set db --for guest:db --rewind 24h")?;
     next_minute(cluster)?;
     let written = || cluster.node_metric("n1", "blockd_drive_data_written_bytes_total");
     let before = written()?;
@@ -215,9 +216,9 @@ fn a_dropped_table_is_recovered_from_the_minute_before() -> Result<()> {
     original.client("psql")?.args(["-Xc", "DROP TABLE pgbench_accounts", "-c", "CHECKPOINT"]).run()?;
     ensure!(original.number("SELECT count(*) FROM pgbench_accounts").is_err());
 
-    cluster.ctl(&format!("volume rewind data --group --to {minute} --as old-{{}}"))?;
+    cluster.ctl(&format!("restore db {minute} --as old"))?;
     drop(original);
-    let [data, wal] = ["old-data", "old-wal"].map(|name| {
+    let [data, wal] = ["old-disk-0", "old-disk-1"].map(|name| {
         cluster.ctl(&format!("volume grant {name} k8s"))?;
         Claim::new(name, "ext4").on(&worker)?.start(&controller)
     });

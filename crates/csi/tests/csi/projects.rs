@@ -8,7 +8,7 @@ use api::v1 as meta;
 use client::control::{Control, ControlError, Rpc};
 use client::discovery;
 use csi::v1;
-use e2e::{Cluster, Json};
+use e2e::{Cluster, Json, wait_until};
 use std::collections::HashMap;
 use std::time::Duration;
 use tonic::Code;
@@ -42,7 +42,6 @@ fn assert_properties(cluster: &Cluster, volume: &str, expected: &str) -> Result<
 pub fn check(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<()> {
     cluster.ctl("class create pair copies=2 iops=4000")?;
     cluster.ctl("project create lab class=pair quota=24MiB max_volume_size=16MiB max_snapshots=1")?;
-    cluster.ctl("snapshot policy create daily --schedule daily --keep-daily 7")?;
     classes_and_attributes(cluster, controller).context("classes")?;
     the_credential_sets_only_limits(cluster).context("credential")?;
     quotas(cluster, controller, worker).context("quotas")?;
@@ -54,7 +53,8 @@ pub fn check(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<
 }
 
 fn classes_and_attributes(cluster: &Cluster, controller: &Plugin) -> Result<()> {
-    let mut request = with("class=pair snapshotPolicy=daily", block("v").create(8));
+    cluster.ctl("plan set yearly --for class:pair --snapshots yearly --keep-snapshots last=1")?;
+    let mut request = with("class=pair", block("v").create(8));
     request.mutable_parameters = pairs("throughput=50MB/s");
     controller.call(request.clone())?;
     controller.call(request)?;
@@ -63,16 +63,18 @@ fn classes_and_attributes(cluster: &Cluster, controller: &Plugin) -> Result<()> 
     controller.refuses(modify("v", "iops=1"), Code::InvalidArgument, "at least 100")?;
     controller.refuses(modify("v", "copies=1"), Code::InvalidArgument, "iops, throughput, burst")?;
     controller.refuses(modify("absent", "iops=500"), Code::NotFound, "absent")?;
-    assert_properties(cluster, "v", "copies=2 snapshot_policy=daily iops=500 throughput=50MB/s burst=5s")?;
+    assert_properties(cluster, "v", "copies=2 iops=500 throughput=50MB/s burst=5s")?;
+    wait_until("the plan of the class", 60, || Ok(cluster.show("v")?["plan"] == "yearly"))?;
+    cluster.ctl("plan delete yearly --yes")?;
 
-    for missing in ["class=absent", "project=absent", "snapshotPolicy=absent"] {
+    for missing in ["class=absent", "project=absent"] {
         controller.refuses(with(missing, block("w").create(8)), Code::InvalidArgument, "absent")?;
         controller.refuses(with(missing, block("w").copy("v")), Code::InvalidArgument, "absent")?;
     }
     let durable = with("class=pair writeThrough=true", block("w").copy("v"));
     controller.refuses(durable, Code::InvalidArgument, "the parameter copies")?;
     for (name, parameters, source, expected) in [
-        ("plain", "", "v", "class=none copies=3 iops=none snapshot_policy=none"),
+        ("plain", "", "v", "class=none copies=3 iops=none"),
         ("paired", "class=pair", "plain", "class=pair copies=2 iops=4000"),
         ("single", "class=pair copies=1", "v", "class=pair copies=1 throughput=none"),
     ] {

@@ -13,6 +13,7 @@ pub fn register(routes: &mut Routes) {
     routes.unary(rpc::MoveToTier, |metad, request| with_usage(metad, rpc::MoveToTier, request));
     routes.unary(rpc::PlanLifecycle, |metad, request| with_usage(metad, rpc::PlanLifecycle, request));
     routes.unary(rpc::DeleteByRule, |metad, request| with_usage(metad, rpc::DeleteByRule, request));
+    routes.unary(rpc::PreviewPlan, |metad, request| with_usage(metad, rpc::PreviewPlan, request));
 }
 
 async fn with_usage<M: Method>(

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 /// The longest accepted duration, about 1,000 years. The limit keeps time arithmetic from overflowing.
 pub const DURATION_MAX: Duration = Duration::from_secs(1000 * 366 * 86_400);
-const JITTER_MAX: Duration = Duration::from_secs(86_400);
 
 /// Parses a duration such as `10m`. A number without a unit means seconds.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -18,12 +17,6 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 /// Returns a duration that was accepted by [`duration`] in milliseconds.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).expect("durations are limited to DURATION_MAX")
-}
-
-/// Parses the jitter of a policy.
-pub fn parse_jitter(text: &str) -> Result<Duration, String> {
-    let jitter = duration(text)?;
-    if jitter > JITTER_MAX { Err("the maximum is 24h".into()) } else { Ok(jitter) }
 }
 
 /// Checks the syntax of a selector.
@@ -42,7 +35,7 @@ pub fn parse_price(text: &str) -> Result<f64, &'static str> {
     price.filter(|price: &f64| price.is_finite() && *price >= 0.0).ok_or("expected a price such as 0.03")
 }
 
-/// Parses the name of a repository, a policy or a hook.
+/// Parses the name of a repository, a plan or a hook.
 pub fn name(text: &str) -> Result<String, &'static str> {
     let expected = "expected at most 64 letters, digits, '-', '_' or '.', not beginning with '-' or '.'";
     schema::backups::is_valid_name(text).then(|| text.to_owned()).ok_or(expected)

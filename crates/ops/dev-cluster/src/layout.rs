@@ -152,6 +152,8 @@ impl DevCluster {
             ("--socket", self.backup_socket(daemon.number)),
             ("--state-dir", self.daemon_dir(daemon).join("state")),
             ("--hooks-dir", self.dir.join("hooks")),
+            // A development cluster on a host of Proxmox VE must not touch the real guests.
+            ("--proxmox-helper", self.dir.join("proxmox-helper")),
         ];
         metads.chain(others).collect()
     }

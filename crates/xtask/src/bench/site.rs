@@ -164,10 +164,11 @@ fn with_idle_site(host: &Host, measure: impl FnOnce(&Cluster, &Clock) -> Result<
     let mut host = host.clone();
     let clock = Clock::install(&mut host)?;
     let cluster = site::start(&host)?;
+    cluster.ctl("plan set site --for cluster --rewind 24h")?;
     let mut guests = Vec::new();
     // One disk at a time, so that a build that fails the row `create` can be measured too.
     for disk in site::disks() {
-        cluster.create_volume(&disk.name, &format!("{}GiB --set rewind=24h", disk.gib))?;
+        cluster.create_volume(&disk.name, &format!("{}GiB", disk.gib))?;
         guests.push(attach(&cluster, if disk.node == "n7" { "n1" } else { &disk.node }, &disk.name)?);
     }
     (0..2).try_for_each(|_| pass_minute(&cluster, &clock))?;

@@ -218,15 +218,14 @@ fn populate(cluster: &Cluster) -> Result<String> {
         "volume clone template@s clone",
         "snapshot create vault@s",
         "volume clone vault@s vault-clone",
-        "snapshot policy create nightly --schedule yearly --keep-last 2",
-        "snapshot policy attach nightly clone",
-        "backup policy create p --volumes template --schedule yearly --keep-last 3",
+        "plan set nightly --for guest:clone --snapshots yearly --keep-snapshots last=2",
+        "plan set p --for guest:template --backups yearly --keep-backups last=3",
         "tier set cold --repository r",
         "volume move cold --tier cold",
     ] {
         cluster.ctl(command)?;
     }
-    cluster.json("backup create --policy p")?.strings("backups", "id")?.pop().context("no backup was made")
+    cluster.json("backup create --plan p")?.strings("backups", "id")?.pop().context("no backup was made")
 }
 
 /// Checks that what [`populate`] has created is intact and still works.
@@ -239,15 +238,12 @@ fn check_objects(cluster: &Cluster, backup: &str) -> Result<()> {
     for volume in ["template", "vault"] {
         cluster.verify(volume)?;
     }
-    let made = cluster.json("backup create --policy p")?;
+    let made = cluster.json("backup create --plan p")?;
     ensure!(
         made.uint("backups/0/uploaded_bytes")? < BLOCK_SIZE as u64,
         "the backup is not incremental: {made}"
     );
-    ensure!(
-        cluster.ctl("snapshot policy show nightly")?.contains("clone"),
-        "the snapshot policy has lost its volume"
-    );
+    ensure!(cluster.show("clone")?["plan"] == "nightly", "the plan has lost its volume");
     Ok(())
 }
 

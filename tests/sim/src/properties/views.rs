@@ -89,7 +89,7 @@ impl World {
 
     /// Describes unfinished work on snapshots, retention or garbage collection, if there is any.
     pub fn pending_view_work(&mut self) -> Option<String> {
-        if let Some(name) = self.volumes_with_history(true).first() {
+        if let Some(name) = self.volumes_with_history().first() {
             return Some(format!("{name} still records its history"));
         }
         let rows = self.snapshot_rows();

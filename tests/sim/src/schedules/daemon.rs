@@ -14,7 +14,8 @@ use schema::{rpc, v1};
 use std::collections::BTreeMap;
 
 pub const REPOSITORY: &str = "vault";
-pub const POLICY: &str = "backups";
+pub const PLAN: &str = "all";
+const POLICY: &str = "all.vault";
 
 #[derive(Default)]
 pub struct Daemon {

@@ -4,7 +4,7 @@
 //! but never a date, an age or a user.
 
 use crate::world::Failure;
-use cluster::stored::{Adopt, BacklogStep, Inventory, SnapshotState, VolumeExpire};
+use cluster::stored::{Adopt, BacklogStep, Inventory, PolicyRun, SnapshotState, VolumeExpire};
 use cluster::{MetaState, Op};
 use proto::{BranchId, Epoch, Generation, NodeId};
 use schedule::calendar::{HOUR, MINUTE};
@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const TRASH_HOURS: u64 = 3;
 /// The rule for volumes selects the names with this prefix.
 pub const SCRATCH_PREFIX: &str = "tmp";
+/// The disks of the only guest that has several.
+pub const DISKS: [&str; 2] = ["db-disk-0", "db-disk-1"];
 /// A snapshot is dated when it begins, but is recorded here when it is sealed.
 const SLACK_MS: u64 = MINUTE;
 /// The interval of the backup policy, and a few steps for starting and running the job.
@@ -39,6 +41,7 @@ events! {
     VolumeDeletedByRule, VolumeExpired, VolumePurged, SnapshotDeletedByRule, ScheduledSnapshotExpired,
     BackupSnapshotExpired, BackupMade, BackupExpired, OutdatedStepRefused, VolumeUndeleted, HoldReleased,
     GuestLeftIdle, SnapshotRead, ClockJumped, MetadsStopped, Election, MetadataRestored, JobRestored, Resumed,
+    GuestCaptured, ShorteningRefused, ShorteningConfirmed,
 }
 
 /// How often each kind of event has happened. An event that never has is absent.
@@ -47,6 +50,8 @@ pub type Coverage = BTreeMap<Event, u64>;
 /// The operator's wishes. A restore brings back older ones, which the operator accepts by resuming the cluster.
 #[derive(Clone, Default)]
 pub struct Intentions {
+    /// The number of newest snapshots and backups that the plan retains.
+    pub keep: u32,
     /// The ages at which the enabled rules delete.
     pub volume_age_ms: Option<u64>,
     pub snapshot_age_ms: Option<u64>,
@@ -86,8 +91,6 @@ pub struct Truth {
     pub failure: Option<Failure>,
     pub coverage: Coverage,
     pub intentions: Intentions,
-    /// The number of newest snapshots and backups that each policy retains.
-    pub keep: u32,
     pub is_paused: bool,
     /// The last time at which a fault excused a missing backup.
     pub disturbed_ms: u64,
@@ -155,6 +158,9 @@ impl Truth {
         let volumes = std::mem::take(&mut self.volumes);
         let snapshots = std::mem::take(&mut self.snapshots);
         self.load(state);
+        if let Some(run) = op.get::<PolicyRun>() {
+            self.check_whole_guest(state, &Vec::from_iter(run.items.iter().map(|item| item.branch)));
+        }
         // These commands repeat the changes that a restore has undone.
         if op.is::<Inventory>() || op.is::<Adopt>() || op.is::<BacklogStep>() {
             return;
@@ -170,6 +176,17 @@ impl Truth {
             if !self.snapshots.contains_key(&key) && self.volumes.contains_key(&key.0) {
                 self.check_snapshot(key, manager);
             }
+        }
+    }
+
+    /// Checks that a run takes all disks of a guest that are in service, or none of them.
+    fn check_whole_guest(&mut self, state: &MetaState, taken: &[BranchId]) {
+        let present = DISKS.into_iter().filter_map(|name| state.volume_named(name));
+        let disks =
+            Vec::from_iter(present.filter(|(id, _)| state.hold(*id).is_none()).map(|(_, row)| row.branch));
+        if disks.len() > 1 && disks.iter().any(|disk| taken.contains(disk)) {
+            self.require(disks == taken, "PARTIAL", &format!("a run has taken {taken:?} of {disks:?}"));
+            self.count(Event::GuestCaptured);
         }
     }
 
@@ -215,7 +232,9 @@ impl Truth {
         let is_read = self.readers.values().any(|read| *read == key);
         self.require(!is_read, "IN-USE", &object);
         let newer = self.snapshots.range(key..).filter(|(other, of)| other.0 == key.0 && **of == manager);
-        let is_surplus = newer.count() >= self.keep as usize;
+        // A plan keeps only the snapshot of its newest backup in the cluster.
+        let keep = if manager == Manager::BackupPolicy { 1 } else { self.intentions.keep as usize };
+        let is_surplus = newer.count() >= keep;
         let is_old = self.has_passed(self.intentions.snapshot_age_ms.map(|age| self.taken_ms[&key] + age));
         match manager {
             Manager::Administrator => {
@@ -239,7 +258,7 @@ impl Truth {
     }
 
     pub fn check_expired_backup(&mut self, branch: BranchId, position: u32) {
-        let is_surplus = self.histories[&branch].backups - position >= self.keep;
+        let is_surplus = self.histories[&branch].backups - position >= self.intentions.keep;
         self.check_automatic(Event::BackupExpired, is_surplus, &format!("backup {position} of {branch}"));
     }
 

@@ -1,10 +1,10 @@
 //! The guests, the readers and the operator. They try actions at random, so metad refuses many.
 
 use super::cluster::{Cluster, NODES};
-use super::daemon::{POLICY, REPOSITORY};
-use super::truth::{Event, SCRATCH_PREFIX, TRASH_HOURS};
+use super::daemon::{PLAN, REPOSITORY};
+use super::truth::{DISKS, Event, SCRATCH_PREFIX, TRASH_HOURS};
 use crate::rng::Rng;
-use cluster::stored::SnapshotState;
+use cluster::stored::{SnapshotState, TakeSnapshots};
 use proto::control::SessionKind;
 use proto::{BranchId, Span, VolumeId};
 use schedule::Retention;
@@ -13,37 +13,20 @@ use schema::rows::{DaemonStatus, RepositoryConfig};
 use schema::{rpc, v1};
 
 /// There are few names, so that they are reused.
-const NAMES: [&str; 4] = ["db", "tmp1", "tmp2", "tmp3"];
-const SNAPSHOT_POLICY: &str = "snapshots";
+const NAMES: [&str; 5] = [DISKS[0], DISKS[1], "tmp1", "tmp2", "tmp3"];
 const HOURLY: &str = "0 * * * *";
 
-/// Sets up the trash, the policies and the rules.
+/// Sets up the trash, the plan and the rules.
 pub fn configure(cluster: &mut Cluster, rng: &mut Rng) {
     let retention =
         Retention { last: rng.pick(&[1, 2, 3]), daily: rng.pick(&[0, 0, 2]), ..Retention::default() };
-    cluster.truth.keep = retention.last;
+    cluster.truth.intentions.keep = retention.last;
     let value = format!("{TRASH_HOURS}h");
     cluster.must(rpc::SetConfig, v1::SetConfigRequest { key: "trash".into(), value, ..Default::default() });
-    let request = v1::CreatePolicyRequest {
-        name: SNAPSHOT_POLICY.into(),
-        schedules: vec![HOURLY.into()],
-        retention: Some(retention.into()),
-        ..Default::default()
-    };
-    cluster.must(rpc::CreatePolicy, request);
     cluster.put(REPOSITORY, &RepositoryConfig::default());
     let host = cluster.state.node_name(NODES[0]);
     cluster.put(&host, &DaemonStatus::default());
-    let spec = v1::BackupPolicySpec {
-        name: POLICY.into(),
-        volumes: vec!["*".into()],
-        schedule: HOURLY.into(),
-        keep: Some(retention.into()),
-        keep_local: retention.last,
-        ..Default::default()
-    };
-    let request = v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() };
-    cluster.must(rpc::SetBackupPolicy, request);
+    cluster.must(rpc::SetPlan, plan_request(retention));
     change_rule(cluster, false, rng);
     change_rule(cluster, true, rng);
 }
@@ -68,8 +51,62 @@ pub fn step(cluster: &mut Cluster, rng: &mut Rng) {
         (21, Some((_, branch))) => delete(cluster, name, branch, false),
         (22, Some((id, branch))) => hold(cluster, id, branch),
         (23..=28, Some((id, branch))) => release(cluster, id, branch),
+        (29 | 30, _) => change_plan(cluster, rng),
         _ => {}
     }
+}
+
+fn plan_request(keep: Retention) -> v1::SetPlanRequest {
+    let keep = Some(keep.into());
+    let backups = v1::PlanBackups {
+        repository: REPOSITORY.into(),
+        schedule: HOURLY.into(),
+        keep,
+        ..Default::default()
+    };
+    let spec = v1::PlanSpec {
+        name: PLAN.into(),
+        applies_to: vec!["cluster".into()],
+        rewind_ms: 0,
+        snapshots: Some(v1::PlanSnapshots { schedule: HOURLY.into(), keep }),
+        backups: vec![backups],
+    };
+    v1::SetPlanRequest { spec: Some(spec), ..Default::default() }
+}
+
+/// Returns whether a guest with one disk has more than `last` scheduled snapshots, in the order of their dates.
+fn has_more_snapshots_than(cluster: &Cluster, last: u32) -> bool {
+    let mut alone = cluster.state.volumes().iter().filter(|(_, row)| row.name.starts_with(SCRATCH_PREFIX));
+    alone.any(|(id, _)| {
+        let sealed = cluster.state.snapshots_of(*id).filter(|(_, s)| s.state() == SnapshotState::Sealed);
+        let slots = Vec::from_iter(sealed.filter_map(|(_, s)| Some(s.policy?.slot_ms)));
+        slots.len() > last as usize && slots.is_sorted()
+    })
+}
+
+/// Changes how many points the plan keeps. The operator does not always confirm a loss.
+fn change_plan(cluster: &mut Cluster, rng: &mut Rng) {
+    let old = cluster.state.schedule_named::<TakeSnapshots>(PLAN).expect("the plan is never deleted").1.keep;
+    let last: u32 = rng.pick(&[1, 2, 3]);
+    let request = plan_request(Retention { last, ..old });
+    let must_ask = last < old.last && old.daily == 0 && has_more_snapshots_than(cluster, last);
+    // A run may expire a point just before or just after the change.
+    cluster.truth.intentions.keep = last.min(old.last);
+    let is_set = if cluster.call(rpc::SetPlan, request.clone()).is_ok() {
+        cluster.truth.require(!must_ask, "EARLY", "a shorter plan was set without a confirmation");
+        true
+    } else if rng.permille(500) {
+        let confirmation = cluster
+            .must(rpc::PreviewPlan, v1::PreviewPlanRequest { spec: request.spec.clone() })
+            .confirmation;
+        cluster.must(rpc::SetPlan, v1::SetPlanRequest { confirmation, ..request });
+        cluster.truth.count(Event::ShorteningConfirmed);
+        true
+    } else {
+        cluster.truth.count(Event::ShorteningRefused);
+        false
+    };
+    cluster.truth.intentions.keep = if is_set { last } else { old.last };
 }
 
 /// Sets, disables or deletes the rule for snapshots or the one for volumes.
@@ -115,14 +152,6 @@ fn create(cluster: &mut Cluster, name: &str, rng: &mut Rng) {
     let branch = cluster.state.volume_named(name).expect("just created").1.branch;
     cluster.truth.intentions.expiries.extend(expiry_ms.map(|ms| (branch, ms)));
     cluster.advance(Span(0));
-    if rng.permille(600) {
-        let request = v1::AttachPolicyRequest {
-            name: SNAPSHOT_POLICY.into(),
-            volume: name.into(),
-            ..Default::default()
-        };
-        cluster.must(rpc::AttachPolicy, request);
-    }
 }
 
 pub fn delete(cluster: &mut Cluster, name: &str, branch: BranchId, skip_trash: bool) {

@@ -47,8 +47,14 @@ impl World {
         };
         host.mapping = mapping;
         // Without the volume's ID, the leader responds at once.
-        let request =
-            AwaitFreezeRequest { name, volume_id: 0, mapping, round: host.round, state: host.state.into() };
+        let request = AwaitFreezeRequest {
+            name,
+            volume_id: 0,
+            mapping,
+            round: host.round,
+            state: host.state.into(),
+            is_agent: false,
+        };
         self.call_from_host(HostCall::AwaitFreeze { volume }, Request::new(rpc::AwaitFreeze, request));
     }
 }

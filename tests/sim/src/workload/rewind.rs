@@ -8,14 +8,12 @@ use crate::counts::{Fault, Operator};
 use crate::workload::operator::SnapshotRow;
 use crate::world::World;
 use cluster::Request;
-use cluster::features::projects::property_edits;
-use cluster::features::rewind::rewind_window_ms;
+use cluster::features::plans::{self, guest_of, history_lifetime_ms};
 use cluster::service::ServiceEvent;
-use cluster::stored::{ViewId, VolumeSet};
-use proto::RequestId;
+use cluster::stored::{PlanChange, ViewId, VolumeSet};
 use proto::text::format_minute;
+use proto::{RequestId, VolumeId};
 use schedule::calendar::MINUTE;
-use schema::properties::{Property, Value};
 use schema::{rpc, v1};
 
 /// How long a minute lasts. A run is shorter than a real one.
@@ -23,6 +21,8 @@ const SHORT_MINUTE_MS: u64 = 4000;
 /// The guests are idle in this part of each cycle. It contains the starts of three short minutes.
 const IDLE_MS: std::ops::Range<u64> = 3000..13_000;
 const CYCLE_MS: u64 = 5 * SHORT_MINUTE_MS;
+/// The plan of the whole cluster.
+const PLAN: &str = "history";
 
 impl World {
     /// Returns whether this run has histories. After a metadata restore, they would wait for a review.
@@ -59,17 +59,35 @@ impl World {
             && self.rng.below(CYCLE_MS * 1_000_000) >= think_time
     }
 
-    /// Returns the names of the volumes whose history is on, or else of those whose history is off.
-    pub fn volumes_with_history(&self, is_on: bool) -> Vec<String> {
+    /// Returns the names of the volumes that record or retain a history.
+    pub fn volumes_with_history(&self) -> Vec<String> {
         let state = &self.metad.state;
-        let volumes = state.volumes().iter().filter(|(id, _)| (rewind_window_ms(state, **id) > 0) == is_on);
+        let volumes = state.volumes().iter().filter(|(id, _)| history_lifetime_ms(state, **id) > 0);
         volumes.map(|(_, row)| row.name.clone()).collect()
     }
 
-    /// Switches the history of all volumes on or off. They form one group if the scenario has group snapshots.
+    /// Switches the history of all volumes on or off. They form one guest if the scenario has group snapshots.
     pub fn switch_history(&mut self, is_on: bool) {
-        for name in self.volumes_with_history(!is_on) {
-            self.switch_history_of(name, is_on);
+        let state = &self.metad.state;
+        let volumes = Vec::from_iter(state.volumes().keys().copied());
+        let is_set = if is_on {
+            plans::all(state)
+                .get(PLAN)
+                .is_some_and(|plan| plan.rewind_ms > 0 && plan.applies_to == ["cluster"])
+        } else {
+            self.volumes_with_history().is_empty()
+        };
+        if !is_set {
+            self.set_history_plan(PLAN, "cluster".into(), is_on, &volumes);
+        }
+        if !is_on || self.scenario.operator.groups == 0 {
+            return;
+        }
+        for volume in volumes {
+            if guest_of(&self.metad.state, volume).is_some_and(|guest| guest.name != "all") {
+                let labels = [(schema::guests::LABEL.into(), "all".into())].into();
+                self.submit_op(VolumeSet { volume, labels, ..Default::default() }.into());
+            }
         }
     }
 
@@ -86,13 +104,31 @@ impl World {
         }
     }
 
+    /// Switches the history on for only the guest of this volume, or exempts that guest.
     pub fn switch_history_of(&mut self, name: String, is_on: bool) {
         let Some((volume, _)) = self.metad.state.volume_named(&name) else { return };
-        let group = (self.scenario.operator.groups > 0).then(|| Value::Name("all".into()));
-        let window = is_on.then_some(Value::Number(self.scenario.rewind_window.as_millis()));
-        let edits = property_edits(&[(Property::Rewind, window), (Property::RewindGroup, group)].into());
-        // `SetVolume` refuses a window of less than a minute, but points must expire within a run.
-        self.submit_op(VolumeSet { volume, edits, ..Default::default() }.into());
+        let guest = guest_of(&self.metad.state, volume).expect("the volume exists").name;
+        self.set_history_plan(
+            if is_on { PLAN } else { "exempt" },
+            format!("guest:{guest}"),
+            is_on,
+            &[volume],
+        );
+    }
+
+    fn set_history_plan(&mut self, name: &str, target: String, is_on: bool, shortened: &[VolumeId]) {
+        let rewind_ms = if is_on { self.scenario.rewind_window.as_millis() } else { 0 };
+        let spec =
+            v1::PlanSpec { name: name.into(), applies_to: vec![target], rewind_ms, ..Default::default() };
+        let change = PlanChange {
+            name: name.into(),
+            spec: Some(spec),
+            plans_hash: plans::plans_hash(&self.metad.state),
+            shortened: shortened.iter().copied().collect(),
+            ..Default::default()
+        };
+        // `SetPlan` refuses a window of less than a minute, but points must expire within a run.
+        self.submit_op(change.into());
     }
 
     /// Tells the checker of the points that the newest command has begun. Their ID is its log index.
@@ -133,12 +169,9 @@ impl World {
             }));
         } else {
             let id = RequestId(u128::from(self.rng.next()) << 64);
-            let message = v1::RewindVolumesRequest {
-                names: vec![name],
-                minute_ms: point.last_ms,
-                ..Default::default()
-            };
-            let request = self.with_safety_snapshot(Request::new(rpc::RewindVolumes, message), id);
+            let message =
+                v1::RestoreGuestRequest { name, point: format_minute(point.last_ms), ..Default::default() };
+            let request = self.with_safety_snapshot(Request::new(rpc::RestoreGuest, message), id);
             self.begin_offline_op(volume, request);
         }
     }

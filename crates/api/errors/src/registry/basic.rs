@@ -267,13 +267,13 @@ error_codes! {
     INVALID_LABEL = 1411, USAGE, "Invalid label"
 
     /// The volume's history does not have this minute, and blockd never substitutes another one. The minute may be
-    /// older than the property `rewind` allows, may have given way on a full drive, or may have been missed during an
-    /// outage. `blockctl volume show` lists the minutes that exist. See `docs/guides/snapshots.md#rewind`.
+    /// older than the plan allows, may have given way on a full drive, or may have been missed during an outage.
+    /// `blockctl timeline GUEST` lists the minutes that exist. See `docs/guides/protection.md`.
     NO_REWIND_POINT = 1421, NOT_FOUND, "No state of this minute"
 
-    /// Each volume has a state of this minute, but these states are from different instants, so a database that spans
-    /// the volumes might not recover from them. If that does not matter, rewind each volume by itself. Volumes with
-    /// the same `rewind_group` are captured at one instant. See `docs/guides/snapshots.md#rewind`.
+    /// The point lacks a disk of the guest, or its disks are from different instants, so a database that spans them
+    /// might not recover. If that does not matter, restore each disk by its own name. Proxmox VE takes its own snapshots
+    /// one disk at a time: return to those with `qm rollback` or `pct rollback`.
     NOT_CAPTURED_TOGETHER = 1431, PRECONDITION, "Volumes were not captured together"
 
     /// The cluster's clock was set back and has shown this minute more than once, so the history has several states of
@@ -311,27 +311,27 @@ error_codes! {
     /// end. Run `blockctl volume flatten VOLUME` first.
     CANNOT_SHRINK_CLONE = 1507, STATE, "Cannot shrink a clone"
 
-    /// The quota must cover the manual snapshots plus all snapshots that the volume's policies will
+    /// The quota must cover the manual snapshots plus all snapshots that the volume's plan will
     /// eventually retain. This is checked up front so that a scheduled snapshot does not fail later.
     /// Retain fewer snapshots, raise the quota with `blockctl volume quota VOLUME --snapshots N`, or
-    /// exempt policies with `--manual-only`.
-    POLICY_EXCEEDS_QUOTA = 1601, STATE, "Policy exceeds the snapshot quota"
+    /// exempt the plan with `--manual-only`.
+    POLICY_EXCEEDS_QUOTA = 1601, STATE, "Plan exceeds the snapshot quota"
 
     /// The volume has reached its snapshot quota. Part of the quota is reserved for the snapshots that
-    /// its policies will retain. Safety snapshots count only while they are protected. Delete snapshots, or
+    /// its plan will retain. Safety snapshots count only while they are protected. Delete snapshots, or
     /// raise the quota with `blockctl volume quota VOLUME --snapshots N`.
     SNAPSHOT_QUOTA = 1602, FULL, "Snapshot quota exceeded"
 
-    /// Detach the policy from all volumes with `blockctl snapshot policy detach` before you delete it.
-    /// `blockctl snapshot policy show POLICY` lists the volumes.
-    POLICY_ATTACHED = 1603, STATE, "Policy is still attached"
+    /// `blockctl plan list` shows the plans, and `blockctl plan set` creates one.
+    UNKNOWN_PLAN = 1606, NOT_FOUND, "Plan does not exist"
 
-    /// `blockctl snapshot policy show POLICY` lists the volumes that the policy is attached to.
-    POLICY_NOT_ATTACHED = 1604, NOT_FOUND, "Policy is not attached to the volume"
+    /// A plan rewinds by at most 48 hours, keeps at most 1,000 snapshots of a guest, and names each repository once.
+    /// Each schedule needs a retention. A plan applies to `cluster`, `project:NAME`, `class:NAME` or `guest:NAME`.
+    INVALID_PLAN = 1607, USAGE, "Invalid plan"
 
-    /// A policy needs a valid schedule that is due at some time, a retention rule that keeps between 1
-    /// and 1,000 snapshots per volume, and a name of at most 112 bytes.
-    INVALID_POLICY = 1605, USAGE, "Invalid policy"
+    /// The new plan keeps less than the old one, and nothing was changed. `blockctl plan set` and the dashboard show
+    /// what would be deleted, and ask. A program passes the `confirmation` from `PreviewPlan`.
+    PLAN_DELETES_POINTS = 1608, STATE, "Plan would delete existing points"
 
     /// The metadata was restored from a backup or rebuilt from the drives, and some drives that may
     /// hold newer data of this volume have not reported yet. The volume cannot be attached until they

@@ -274,9 +274,15 @@ impl BackupState {
     #[must_use]
     pub fn to_api(&self, audience: Audience) -> v1::BackupState {
         let tasks = self.tasks.values().filter(|task| audience > Audience::Viewers || !task.has_ended());
+        let row = |task: &Task| {
+            // A checkpoint can have settings of a guest, which may be secret. Only a daemon that resumes the task needs it.
+            let is_needed = audience > Audience::Viewers && !task.has_ended();
+            let checkpoint = if is_needed { task.row.checkpoint.clone() } else { None };
+            JobRow { result: None, checkpoint, ..task.row.clone() }
+        };
         v1::BackupState {
             rows: self.list(|_, readers| readers <= audience, ""),
-            tasks: tasks.map(|task| JobRow { result: None, ..task.row.clone() }).collect(),
+            tasks: tasks.map(row).collect(),
             schedules: self.schedules.clone(),
             timeline: Some(self.timeline.clone()),
             is_paused: self.is_paused,

@@ -5,7 +5,7 @@
 
 use crate::backups::state::{BackupState, Task};
 use crate::rows::task_work::Work;
-use crate::rows::{ArchiveWork, JobRow, TaskWork};
+use crate::rows::{ArchiveWork, GuestStep, JobRow, TaskWork};
 use crate::v1::{JobKind, JobState};
 use errors::{ErrorCode, Failure};
 use proto::JobId;
@@ -25,7 +25,7 @@ impl Work {
             Work::Connect(_) => JobKind::Connect,
             Work::Scan(_) => JobKind::Scan,
             Work::Backup(_) | Work::Metadata(_) => JobKind::Backup,
-            Work::Restore(_) => JobKind::Restore,
+            Work::Restore(_) | Work::Guest(_) => JobKind::Restore,
             Work::Drill(_) => JobKind::Drill,
             Work::Verify(_) => JobKind::Verify,
             Work::Prune(_) => JobKind::Prune,
@@ -66,6 +66,7 @@ impl Work {
             Work::Sync(_) | Work::Promote(_) | Work::RemoveStandbys(_) => volumes("standby"),
             Work::Metadata(_) => "metadata".into(),
             Work::Restore(work) => format!("volume {}", work.volume),
+            Work::Guest(work) => format!("guest of job {}", JobId(work.restore)),
             Work::Drill(work) => format!("backup {}", work.backup),
             Work::ArchiveSnapshot(work) => format!("snapshot {}@{}", work.volume, work.snapshot),
             Work::Lifecycle(_) => "rules".into(),
@@ -90,6 +91,8 @@ impl Work {
             Work::Backup(work) => Some(&work.repository),
             Work::Metadata(work) => Some(&work.repository),
             Work::Restore(work) => Some(&work.repository),
+            // A guest must be unlocked even if the repository is gone.
+            Work::Guest(work) if work.step() != GuestStep::Abort => work.repository.as_deref(),
             Work::Drill(work) => Some(&work.repository),
             Work::Verify(work) => Some(&work.repository),
             Work::Prune(work) => Some(&work.repository),
@@ -131,6 +134,7 @@ impl Work {
             | Work::Archive(_)
             | Work::Recall(_) => volumes.collect(),
             Work::Restore(work) => vec![volume_lock(&work.volume)],
+            Work::Guest(work) => vec![format!("restore {}", work.restore)],
             Work::Metadata(work) => vec![format!("metadata {}", work.repository)],
             Work::Prune(work) => vec![format!("prune {}", work.repository)],
             // Drills run one at a time, so that their scratch volumes do not fill the cluster.

@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn values_are_formatted_as_they_are_parsed() {
-        let pairs = "class=fast pool=p media=hdd copies=2 failure_domain=zone zones=a,b encryption=on snapshot_policy=none \
+        let pairs = "class=fast pool=p media=hdd copies=2 failure_domain=zone zones=a,b encryption=on \
                      expires_after=7d12h iops=3000 throughput=125MB/s burst=500ms grow_up_to=1TiB \
                      max_volume_size=4097B max_snapshots=0 quota=1500GB overcommit=150% iops=inherit \
                      min_in_sync=3 write_through=on chunk_size=64MiB";

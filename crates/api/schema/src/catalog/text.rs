@@ -147,11 +147,11 @@ errors::refusals! {
         /// The volume `needs` more snapshots than the `max_snapshots` that `source` sets.
         TooManySnapshots { name: String, needs: u64, limit: u64, source: Source } => SNAPSHOT_LIMIT {
             message: format!(
-                "Volume {name} cannot have {needs} snapshots, counting those that its policies retain"
+                "Volume {name} cannot have {needs} snapshots, counting those that its plan retains"
             ),
             cause: format!("{source} limits each volume to {limit}"),
             fix: format!(
-                "delete a snapshot, use a policy that retains fewer, or {}",
+                "delete a snapshot, use a plan that retains fewer, or {}",
                 raise(source, Property::MaxSnapshots)
             ),
         }

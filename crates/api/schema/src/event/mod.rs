@@ -25,7 +25,7 @@ events! {
         ClusterCreated { name: String } => format!("Created cluster {name}"),
         SettingChanged { key: String, value: String } => format!("Set {key} to {value}"),
         ClockJumped { from_ms: u64, to_ms: u64 } => format!(
-            "The clock jumped from {} to {}{}; policies delete no snapshots for {}",
+            "The clock jumped from {} to {}{}; plans delete no snapshots for {}",
             format_date(*from_ms),
             format_date(*to_ms),
             if to_ms > from_ms { ", or no metad ran in between" } else { "" },
@@ -131,11 +131,7 @@ events! {
             true => format!("Restored volume {name} from the trash"),
             false => format!("Restored volume {was} from the trash as {name}"),
         },
-        PolicyCreated { name: String } => format!("Created policy {name}"),
-        PolicyDeleted { name: String } => format!("Deleted policy {name}"),
-        PolicyAttached { policy: String, name: String } => format!("Attached policy {policy} to volume {name}"),
-        PolicyDetached { policy: String, name: String } => format!("Detached policy {policy} from volume {name}"),
-        PolicyPruned { names: Vec<String> } => format!("Deleted {}: expired by policy", snapshots(names)),
+        PolicyPruned { names: Vec<String> } => format!("Deleted {}: expired by the plan", snapshots(names)),
         QuotaSet { name: String, max: Option<u32> } => match max {
             Some(max) => format!("Set the snapshot quota of volume {name} to {max}"),
             None => format!("Removed the snapshot quota of volume {name}"),

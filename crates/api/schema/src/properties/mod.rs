@@ -20,8 +20,6 @@ const THROUGHPUT_MIN: u64 = 5_000_000;
 const RATE_MAX: u64 = 1 << 40;
 const BURST_MAX_MS: u64 = 3_600_000;
 const EXPIRY_MAX_MS: u64 = 36_500 * 86_400_000;
-/// A resync compares each minute of a chunk separately, so a longer history would delay redundancy too much.
-const REWIND_MAX_MS: u64 = 48 * 3_600_000;
 /// Each new metad leader starts the wait again, so a much longer one might never end.
 const FOLLOW_MAX_MS: u64 = 24 * 3_600_000;
 
@@ -180,13 +178,6 @@ properties! {
         inheritance: Inheritance::LikeSource,
         change: Change::Other("to encrypt it, clone it with --encrypt and flatten the clone"),
     }
-    /// The snapshot policy that is attached to a new volume.
-    SnapshotPolicy = "snapshot_policy" {
-        syntax: Syntax::Name,
-        values: "a name, or none",
-        inheritance: Inheritance::AtCreation,
-        change: Change::Other("use `blockctl snapshot policy attach` and `detach`"),
-    }
     /// The time until the volume moves to the trash, counting from when the value is set.
     ExpiresAfter = "expires_after" {
         syntax: Syntax::Duration(1000..=EXPIRY_MAX_MS),
@@ -223,7 +214,7 @@ properties! {
         owners: &[Class, Project],
         inheritance: Inheritance::Limit,
     }
-    /// The limit on the snapshots of each volume, including all that its policies will retain.
+    /// The limit on the snapshots of each volume, including all that its plan will retain.
     MaxSnapshots = "max_snapshots" {
         syntax: Syntax::Number(0..=u32::MAX as u64),
         values: "a number, or none",
@@ -275,18 +266,6 @@ properties! {
         default: Some("256MiB"),
         inheritance: Inheritance::LikeSource,
         change: Change::Other("export the volume, and import it with the other value"),
-    }
-    /// For how long the volume keeps a state of every minute, for `volume rewind`.
-    Rewind = "rewind" {
-        syntax: Syntax::Duration(60_000..=REWIND_MAX_MS),
-        values: "a duration from 1m to 48h, or none",
-    }
-    /// The volumes of one project that share this name are captured at the same instant, so that they can be rewound
-    /// together. Unless it is set, a volume named like `vm-100-disk-0` is in the group `vm-100`.
-    RewindGroup = "rewind_group" {
-        syntax: Syntax::Name,
-        values: "a name, or none",
-        owners: &[Volume],
     }
     /// Whether the trash keeps the volume when Kubernetes deletes it. Other deletions use the trash in any case.
     ClaimTrash = "claim_trash" {

@@ -10,7 +10,7 @@ const NAMES_MAX: usize = 64;
 /// The value of a property.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Value {
-    /// No limit, no policy and so on. It overrides an inherited value.
+    /// No limit, no class and so on. It overrides an inherited value.
     #[default]
     None,
     /// An amount in the unit of its property.

@@ -39,8 +39,6 @@ pub enum ObjectKind {
     Job,
     /// A volume in the trash.
     Trashed,
-    /// A snapshot policy.
-    Policy,
     /// A branch that was found on drives after a metadata restore.
     Found,
 }
@@ -54,7 +52,6 @@ impl ObjectKind {
             ObjectKind::Snapshot => "snapshot",
             ObjectKind::Job => "job",
             ObjectKind::Trashed => "deleted volume",
-            ObjectKind::Policy => "policy",
             ObjectKind::Found => "found volume",
         }
     }
@@ -152,7 +149,6 @@ errors::refusals! {
             fix: match noun {
                 ObjectKind::Trashed => "blockctl volume list --trash".into(),
                 ObjectKind::Found => "blockctl drive list --orphans".into(),
-                ObjectKind::Policy => "blockctl snapshot policy list".into(),
                 _ => format!("blockctl {} list", noun.as_str()),
             },
         }
@@ -160,10 +156,7 @@ errors::refusals! {
         Exists { noun: ObjectKind, name: String } => NAME_IN_USE {
             message: format!("A {} named {name} already exists", noun.as_str()),
             cause: "names must be unique",
-            fix: match noun {
-                ObjectKind::Policy => format!("blockctl snapshot policy show {name}"),
-                _ => format!("blockctl {} show {name}", noun.as_str()),
-            },
+            fix: format!("blockctl {} show {name}", noun.as_str()),
         }
         // Nodes and drives.
         /// The node or drive cannot be removed because it stores replicas.
@@ -514,13 +507,13 @@ errors::refusals! {
             cause: "only a running job can be cancelled",
             fix: "blockctl job list",
         }
-        /// The volume's quota is lower than the number of snapshots that it `needs` with its policies.
+        /// The volume's quota is lower than the number of snapshots that it `needs` with its plan.
         PolicyConflict { policy: String, name: String, needs: u64, max: u32 } => POLICY_EXCEEDS_QUOTA {
             message: format!(
-                "Volume {name} has a quota of {}, but needs {needs} with policy {policy}",
+                "Volume {name} has a quota of {}, but needs {needs} with plan {policy}",
                 counted(max, "snapshot")
             ),
-            cause: "the quota counts both manual snapshots and those that policies retain",
+            cause: "the quota counts both manual snapshots and those that the plan retains",
             fix: format!(
                 "retain fewer snapshots, or: blockctl volume quota {name} --snapshots {needs}, or set the \
                  quota with --manual-only"
@@ -531,14 +524,14 @@ errors::refusals! {
             name: String,
             max: u32,
             manual: u64,
-            /// The part of the quota that is reserved for policies.
+            /// The part of the quota that is reserved for the plan.
             reserved: u64,
         } => SNAPSHOT_QUOTA {
             message: format!("Volume {name} has reached its quota of {}", counted(max, "snapshot")),
             cause: match reserved {
                 0 => format!("it has {}", counted(manual, "manual snapshot")),
                 _ => format!(
-                    "it has {}, and its policies reserve {reserved}",
+                    "it has {}, and its plan reserves {reserved}",
                     counted(manual, "manual snapshot")
                 ),
             },
@@ -547,24 +540,6 @@ errors::refusals! {
                  --snapshots {}",
                 max.saturating_add(1)
             ),
-        }
-        /// The policy cannot be deleted because it is attached to these volumes.
-        PolicyInUse { name: String, volumes: Vec<String> } => POLICY_ATTACHED {
-            message: format!("Policy {name} is attached to volumes"),
-            cause: format!("the policy is still attached to {}", volumes.join(", ")),
-            fix: format!("blockctl snapshot policy detach {name} {}", first_volume(volumes)),
-        }
-        /// The policy is not attached to the volume.
-        PolicyNotAttached { policy: String, name: String } => POLICY_NOT_ATTACHED {
-            message: format!("Policy {policy} is not attached to volume {name}"),
-            cause: "it was never attached, or has been detached",
-            fix: format!("blockctl snapshot policy show {policy}"),
-        }
-        /// The policy definition is invalid.
-        BadPolicy { name: String, reason: String } => INVALID_POLICY {
-            message: format!("Cannot create policy {name}"),
-            cause: reason,
-            fix: format!("for example: blockctl snapshot policy create {name} --schedule daily --keep-daily 7"),
         }
         /// The volume cannot be restored because another volume has the name.
         RestoreNameTaken { name: String, volume: VolumeId } => TRASHED_NAME_IN_USE {

@@ -11,6 +11,7 @@ use errors::{ErrorCode, Failure};
 use proto::text::format_size;
 use schema::backups::volume_record_name;
 use schema::rows::{BackupPolicy, BackupResult, BackupWork, CatalogEntry, Incident, VolumeStatus};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
@@ -20,6 +21,8 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
         // A volume may have been deleted or put on hold while the task was queued.
         let volumes = volumes::list(daemon).await?;
         names.retain(|name| volumes.iter().any(|volume| volume.name == *name && volume.hold.is_none()));
+        let joined = joined_disks(job, &names, &volumes).await?;
+        names.extend(joined);
     }
     // Waiting for an absent repository would block a restore under the same name from another one.
     if names.is_empty() {
@@ -58,6 +61,42 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
     Ok(outcome(work, &complete))
 }
 
+fn snapshot_name(job: &Job) -> String {
+    format!("backup-{}", job.tag())
+}
+
+/// Returns the IDs of the other disks that must be captured together with `names`.
+fn other_disks(names: &[String], all: &[v1::VolumeSummary]) -> Vec<u64> {
+    let guests = BTreeSet::from_iter(
+        all.iter().filter(|volume| names.contains(&volume.name)).map(|volume| &volume.guest),
+    );
+    all.iter()
+        .filter(|volume| guests.contains(&volume.guest) && !names.contains(&volume.name))
+        .filter(|volume| {
+            volume.hold.is_none() && volume.created_by_job.is_none() && volume.retired_name.is_empty()
+        })
+        .map(|volume| volume.id)
+        .collect()
+}
+
+/// Returns the disks that the guest has gained while the task was queued, which can take hours. Once the snapshots
+/// exist, no further disk can show their instant.
+async fn joined_disks(job: &Job, names: &[String], all: &[v1::VolumeSummary]) -> Result<Vec<String>> {
+    let Some(first) = names.first() else { return Ok(Vec::new()) };
+    let mut joined = job.checkpoint().joined_volumes;
+    let present = other_disks(names, all);
+    if present != joined {
+        match volumes::snapshot(&job.daemon, first, &snapshot_name(job)).await {
+            Err(error) if error.is_not_found() => {
+                joined = present;
+                job.remember(|saved| saved.joined_volumes.clone_from(&joined)).await?;
+            }
+            taken => drop(taken?),
+        }
+    }
+    Ok(all.iter().filter(|volume| joined.contains(&volume.id)).map(|volume| volume.name.clone()).collect())
+}
+
 /// Applies the retention of the job's policy, if it has one.
 async fn expire_backups(daemon: &Daemon, repo: &Repo, work: &BackupWork, names: &[String]) -> Result<()> {
     let Some(name) = work.policy.as_deref() else { return Ok(()) };
@@ -91,7 +130,7 @@ fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
 async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Result<Vec<v1::Snapshot>> {
     let daemon = &*job.daemon;
     let tag = job.tag();
-    let name = work.snapshot.clone().unwrap_or_else(|| format!("backup-{tag}"));
+    let name = work.snapshot.clone().unwrap_or_else(|| snapshot_name(job));
     // Once a volume is backed up, new snapshots would give the other volumes a later instant.
     let may_create = work.snapshot.is_none() && job.checkpoint().complete_backups.is_empty();
     let mut snapshots = Vec::new();
@@ -179,7 +218,10 @@ pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -
     let daemon = &*job.daemon;
     let complete = job.checkpoint().complete_backups;
     let mut volumes = volumes::list(daemon).await?;
-    volumes.retain(|volume| work.volumes.contains(&volume.name) && volume.hold.is_none());
+    let joined = job.checkpoint().joined_volumes;
+    volumes.retain(|volume| {
+        (work.volumes.contains(&volume.name) || joined.contains(&volume.id)) && volume.hold.is_none()
+    });
     for v1::VolumeSummary { name: volume, .. } in &volumes {
         if let Some(failure) = failure
             && work.snapshot.is_none()
@@ -196,4 +238,18 @@ pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -
         expire_snapshots(daemon, &work.repository, volume).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queued_backup_takes_the_new_disks_of_its_guest() {
+        let mut all = [(1, "shop"), (2, "shop"), (3, "shop"), (4, "mail")].map(|(id, guest)| {
+            v1::VolumeSummary { id, name: format!("disk{id}"), guest: guest.into(), ..Default::default() }
+        });
+        all[2].hold = Some(v1::Hold::default());
+        assert_eq!(other_disks(&["disk1".to_owned()], &all), [2]);
+    }
 }

@@ -8,7 +8,7 @@ mod restore;
 mod upkeep;
 
 use crate::tiers::{archive, lifecycle, recall, standby};
-use crate::{Error, Job, Outcome, Result, volumes};
+use crate::{Error, Job, Outcome, Result, guests, volumes};
 use api::v1::{EventKind, JobKind};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
@@ -49,6 +49,7 @@ pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
         Work::Backup(work) => Box::pin(backup::run(job, work)).await,
         Work::Metadata(work) => Box::pin(metadata::run(job, &work.repository, work.only_new_keys)).await,
         Work::Restore(work) => Box::pin(restore::run(job, work)).await,
+        Work::Guest(work) => Box::pin(guests::restore::run(job, work)).await,
         Work::Drill(work) => Box::pin(drill::run(job, work)).await,
         Work::Verify(work) => Box::pin(upkeep::verify(job, work)).await,
         Work::Prune(work) => Box::pin(upkeep::prune(job, work)).await,
@@ -80,6 +81,8 @@ pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Resu
         Work::Backup(work) => backup::clean_up(job, work, failure).await?,
         Work::Metadata(work) => metadata::clean_up(job, &work.repository, failure).await?,
         Work::Restore(work) => restore::clean_up(job, work).await?,
+        // The restore's own job releases the guest, and logs the failure.
+        Work::Guest(_) => return Ok(commit),
         Work::Drill(work) => drill::clean_up(job, work, failure).await?,
         Work::Sync(SyncWork { volumes, .. }) | Work::Promote(PromoteWork { volumes, offline: false, .. }) => {
             Box::pin(standby::clean_up(job, volumes, failure)).await?;

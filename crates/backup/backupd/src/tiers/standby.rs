@@ -305,7 +305,7 @@ async fn write(
     let snapshot_name = format!("standby-{}-{}", job.tag(), &target.id[target.id.len().saturating_sub(6)..]);
     let snapshot =
         held::ensure_snapshot(job, volume, &snapshot_name, SnapshotPurpose::Standby, marks).await?;
-    // Policies select volumes by their labels, which may have changed in the other cluster.
+    // The labels say to which guest the volume belongs, and may have changed in the other cluster.
     let labels = transfer::spec_of(target).labels;
     let config = v1::VolumeConfig { labels, ..Default::default() };
     let current = volumes::show(daemon, name).await?.labels;

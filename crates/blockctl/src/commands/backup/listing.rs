@@ -68,7 +68,7 @@ impl List {
             "TAKEN" => format_date(backup.taken_ms),
             "SIZE" => format_size(backup.size),
             "UPLOADED" => format_size(backup.uploaded_bytes),
-            "POLICY" => backup.policy,
+            "PLAN" => backup.policy,
             "NOTES" => notes(backup),
         });
         let text = text
@@ -116,7 +116,7 @@ impl Show {
             ("Snapshot", backup.snapshot.clone()),
             ("Taken", format!("{} ({})", format_date(backup.taken_ms), ago(backup.taken_ms))),
             ("Cluster", backup.cluster.clone()),
-            ("Policy", backup.policy.clone()),
+            ("Plan", backup.policy.clone()),
             ("Size", exact_size(backup.size)),
             ("Read", format_size(backup.read_bytes)),
             ("Uploaded", format_size(backup.uploaded_bytes)),
@@ -130,7 +130,7 @@ impl Show {
 }
 
 /// Describes a drill's result in one line.
-pub fn describe_drill(drill: &v1::Drill) -> String {
+fn describe_drill(drill: &v1::Drill) -> String {
     match &drill.failure {
         Some(failure) => format!("FAILED {}: {failure}", ago(drill.finished_ms)),
         None => format!(

@@ -86,7 +86,7 @@ fn report(found: &Verification) -> Output {
 /// Free the space that no backup uses, and optionally expire a volume's backups first.
 ///
 /// The space is also freed once a day. Pruning is safe while backups are running, on any cluster. The `--keep-*`
-/// options apply to all backups of the volume, including those of policies. Pinned backups are kept.
+/// options apply to all backups of the volume, including those of plans. Pinned backups are kept.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("backup prune", "backup prune web --keep-last 3 --keep-monthly 6 --dry-run"))]
 pub struct Prune {

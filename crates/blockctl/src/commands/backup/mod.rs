@@ -6,12 +6,11 @@
 pub mod access;
 pub mod listing;
 mod maintain;
-mod policies;
 pub mod repositories;
 mod restore;
 
 use super::retention::Keep;
-use super::volume::select::Selection;
+use super::volume::select::{Selection, volume_or_disks};
 use crate::commands::job::Waiting;
 use crate::prelude::*;
 use crate::progress::Progress;
@@ -29,9 +28,6 @@ pub enum Command {
     Prune(maintain::Prune),
     #[command(visible_alias = "rm")]
     Delete(maintain::Delete),
-    /// Manage policies that make, expire and test backups on a schedule.
-    #[command(subcommand, after_help = examples!("backup policy list"))]
-    Policy(policies::Command),
 }
 
 impl Command {
@@ -45,7 +41,6 @@ impl Command {
             Command::Verify(args) => args.run(context).await,
             Command::Prune(args) => args.run(context).await,
             Command::Delete(args) => args.run(context).await,
-            Command::Policy(command) => command.run(context).await,
         }
     }
 }
@@ -58,22 +53,24 @@ struct Limit {
     bwlimit: Option<u64>,
 }
 
-/// Back up volumes or snapshots now.
+/// Back up guests, volumes or snapshots now.
 ///
 /// The first backup of a volume reads all its data. Later ones read only what has changed, for which the volume keeps
-/// one snapshot. Each backup can be restored without the others. Without `--policy`, the backups never
+/// one snapshot. Each backup can be restored without the others. Without `--plan`, the backups never
 /// expire by themselves.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "backup create web",
+    "backup create vm-100",
     "backup create db-data db-wal --group --bwlimit 20MB/s",
     "backup create web@before-upgrade --repository offsite",
     "backup create --metadata",
-    "backup create --policy vms",
+    "backup create --plan default",
 ))]
 pub struct Create {
-    /// Volumes to back up, or existing snapshots as VOLUME@SNAPSHOT.
-    #[arg(value_name = "VOLUME", required_unless_present_any = ["metadata", "selection", "policy"])]
+    /// Volumes to back up, or existing snapshots as VOLUME@SNAPSHOT. The name of a guest, unless a volume has it too,
+    /// stands for all its disks.
+    #[arg(value_name = "VOLUME", required_unless_present_any = ["metadata", "selection", "plan"])]
     #[arg(conflicts_with = "selection")]
     volumes: Vec<String>,
     #[command(flatten)]
@@ -90,10 +87,10 @@ pub struct Create {
     /// Continue the backups that another cluster has made under the same names. That cluster can then add no more.
     #[arg(long)]
     take_over: bool,
-    /// Run this backup policy now instead, with its hooks and its retention.
+    /// Make the backups of this plan now instead, with its hooks and its retention.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["volumes", "selection", "metadata", "group"])]
     #[arg(conflicts_with_all = ["full", "take_over", "repository", "bwlimit"])]
-    policy: Option<String>,
+    plan: Option<String>,
     #[command(flatten)]
     choice: Choice,
     #[command(flatten)]
@@ -104,13 +101,22 @@ pub struct Create {
 
 impl Create {
     async fn run(mut self, context: &Context) -> Result<Output> {
-        if let Some(policy) = self.policy {
-            return policies::run(context, policy, self.waiting).await;
+        if let Some(name) = self.plan {
+            let change = context.change(&format!("start the backups of plan {name}"))?;
+            let request = v1::NameRequest { name, request_id: request_id() };
+            return self.waiting.run(&change, "backup.create/1", request, Rpc::run_plan).await;
         }
+        let control = context.control()?;
         if self.selection.is_given() {
             self.volumes = self.selection.names(context).await?;
+        } else {
+            for word in std::mem::take(&mut self.volumes) {
+                let (name, suffix) = word.split_at(word.find('@').unwrap_or(word.len()));
+                let volumes = volume_or_disks(&control, name).await?;
+                self.volumes.extend(volumes.into_iter().map(|volume| volume + suffix));
+            }
         }
-        let repository = self.choice.resolve(&context.control()?).await?;
+        let repository = self.choice.resolve(&control).await?;
         let objects = Vec::from_iter(
             self.volumes.iter().map(String::as_str).chain(self.metadata.then_some("the metadata")),
         );

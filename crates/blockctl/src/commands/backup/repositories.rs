@@ -220,7 +220,7 @@ async fn upgrade(context: &Context, name: String) -> Result<Output> {
 }
 
 /// Formats a time in the past, where 0 stands for never.
-pub fn when(unix_ms: u64) -> String {
+fn when(unix_ms: u64) -> String {
     if unix_ms == 0 { "never".into() } else { ago(unix_ms) }
 }
 

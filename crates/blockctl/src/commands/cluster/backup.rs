@@ -245,7 +245,7 @@ impl Restore {
 /// Rebuild the cluster's metadata from the drives, when the metads are lost and there is no backup.
 ///
 /// Run this on a host whose metad has an empty state directory. Volumes and their snapshots are recovered.
-/// Snapshot names, policies, settings and users are not. The cluster gets a new certificate authority, so every
+/// Snapshot names, plans, settings and users are not. The cluster gets a new certificate authority, so every
 /// host must then run `cluster join` with a new token. Encrypted volumes need `--keys`, or a later `key import`.
 ///
 /// The cluster's previous metads must never be started again.

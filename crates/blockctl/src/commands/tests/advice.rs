@@ -200,13 +200,13 @@ fn every_suggested_command_parses() {
 /// The source of these messages has a placeholder instead of the command's noun.
 #[test]
 fn the_advice_for_each_kind_of_object_parses() {
-    use ObjectKind::{Drive, Found, Job, Node, Policy, Snapshot, Trashed, Volume};
+    use ObjectKind::{Drive, Found, Job, Node, Snapshot, Trashed, Volume};
     let name = || "NAME".to_owned();
     let mut refusals = Vec::new();
-    for noun in [Volume, Node, Drive, Snapshot, Job, Trashed, Policy, Found] {
+    for noun in [Volume, Node, Drive, Snapshot, Job, Trashed, Found] {
         refusals.push(AdminRefusal::NotFound { noun, name: name() });
     }
-    refusals.extend([Volume, Node, Snapshot, Policy].map(|noun| AdminRefusal::Exists { noun, name: name() }));
+    refusals.extend([Volume, Node, Snapshot].map(|noun| AdminRefusal::Exists { noun, name: name() }));
     refusals.extend([Node, Drive].map(|noun| AdminRefusal::NotDrained { noun, name: name() }));
     let text = Vec::from_iter(refusals.iter().map(|refusal| refusal.failure().fix)).join("\n");
     assert_eq!(find_advice(&text, false).len(), refusals.len());

@@ -50,7 +50,7 @@ fn the_help_puts_every_command_into_one_group() {
 #[test]
 fn the_number_of_commands_does_not_grow_unnoticed() {
     let count = all_commands().iter().filter(|(_, command)| !command.is_subcommand_required_set()).count();
-    assert!(count <= 191, "there are {count} commands; prefer an option of an existing one");
+    assert!(count <= 183, "there are {count} commands; prefer an option of an existing one");
 }
 
 #[test]
@@ -61,7 +61,8 @@ fn a_shared_verb_is_defined_and_has_its_short_form() {
     for (name, command) in all.iter().filter(|(_, command)| !command.has_subcommands()) {
         let verb = command.get_name();
         assert!(seen.insert(verb) || defined.contains(verb), "`{name}` shares a verb that has no definition");
-        assert!(verb != "restore" || name == "blockctl backup restore", "`{name}` does not read a backup");
+        let may_restore = name == "blockctl restore" || name == "blockctl backup restore";
+        assert!(verb != "restore" || may_restore, "`{name}` is a further way to restore");
         let short = match verb {
             "list" => "ls",
             "delete" | "remove" => "rm",

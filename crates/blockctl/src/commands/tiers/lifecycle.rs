@@ -72,7 +72,7 @@ pub struct Set {
     /// Name of the rule.
     #[arg(value_parser = access::name)]
     name: String,
-    /// Select snapshots instead of volumes. Safety snapshots and those of policies and backups are never selected.
+    /// Select snapshots instead of volumes. Safety snapshots and those of plans and backups are never selected.
     #[arg(long)]
     snapshots: bool,
     /// Pattern for the name of the volume, or for VOLUME@SNAPSHOT. * stands for any text and ? for any character.

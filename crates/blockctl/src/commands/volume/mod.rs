@@ -4,7 +4,6 @@ mod attach;
 mod create;
 mod grant;
 mod map;
-mod recover;
 mod resize;
 mod rewind;
 pub mod salvage;
@@ -46,8 +45,6 @@ pub enum Command {
     Purge(trash::Purge),
     Clone(create::CloneVolume),
     Rollback(create::Rollback),
-    Rewind(rewind::Rewind),
-    Recover(recover::Recover),
     Flatten(resize::Flatten),
     Move(super::pool::Move),
     Import(crate::transfer::ImportImage),
@@ -77,8 +74,6 @@ impl Command {
             Command::Purge(args) => block_on(args.run(context)),
             Command::Clone(args) => block_on(args.run(context)),
             Command::Rollback(args) => block_on(args.run(context)),
-            Command::Rewind(args) => block_on(args.run(context)),
-            Command::Recover(args) => block_on(args.run(context)),
             Command::Flatten(args) => block_on(args.run(context)),
             Command::Move(args) => block_on(args.run(context)),
             Command::Import(args) => args.run(context),
@@ -93,7 +88,7 @@ impl Command {
 
 /// Rename a detached volume.
 ///
-/// Its snapshots, clones, policies and quota follow. An attached volume cannot be renamed, because NBD
+/// Its snapshots, clones and quota follow. An attached volume cannot be renamed, because NBD
 /// clients reconnect by name.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume rename vm-100-disk-0 base-100-disk-0"))]
@@ -186,7 +181,7 @@ impl Migrate {
 
 /// Limit the number of snapshots that a volume may have.
 ///
-/// The snapshots that the volume's policies will eventually retain are reserved out of the quota.
+/// The snapshots that the volume's plan will eventually retain are reserved out of the quota.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume quota web --snapshots 50", "volume quota web --snapshots none"))]
 pub struct Quota {
@@ -195,7 +190,7 @@ pub struct Quota {
     /// Maximum number of snapshots, or `none` to remove the quota.
     #[arg(long, value_name = "N", value_parser = parse_limit)]
     snapshots: Limit,
-    /// Do not count snapshots that policies create.
+    /// Do not count snapshots that a plan creates.
     #[arg(long)]
     manual_only: bool,
 }

@@ -60,10 +60,63 @@ impl Selection {
     }
 }
 
+/// Returns the disks of the guest `name`, unless a volume has that name. An unknown name is returned as it is, so that
+/// the leader refuses it like any missing volume.
+pub async fn volume_or_disks(control: &Control, name: &str) -> Result<Vec<String>> {
+    // This is cheaper than a list, which matters to a caller that has frozen its guest.
+    let request = v1::GetPropertiesRequest { name: name.into() };
+    match empty_if_denied(control.call(request, Rpc::get_properties).await) {
+        Ok(_) => return Ok(vec![name.into()]),
+        Err(error) if error.exit == exit::NOT_FOUND => {}
+        Err(error) => return Err(error),
+    }
+    disks_of(&empty_if_denied(control.call(v1::ListRequest {}, Rpc::list_guests).await)?.guests, name)
+}
+
+fn disks_of(guests: &[v1::GuestSummary], name: &str) -> Result<Vec<String>> {
+    let existing = || guests.iter().filter(|guest| guest.state() != v1::GuestState::Absent);
+    if let Some(guest) = existing().find(|guest| guest.name == name) {
+        return Ok(guest.disks.iter().map(|disk| disk.volume.clone()).collect());
+    }
+    let prefix = format!("{name}:");
+    let namesakes =
+        Vec::from_iter(existing().map(|guest| &guest.name).filter(|other| other.starts_with(&prefix)));
+    if namesakes.is_empty() {
+        return Ok(vec![name.into()]);
+    }
+    Err(Failure::usage(
+        format!("several guests are named {name}"),
+        format!("choose one of {}", list(&namesakes)),
+    ))
+}
+
 /// Returns `volume NAME` or `3 volumes (a, b, c)`, and the word with which a user confirms their destruction.
 pub fn describe(names: &[String]) -> (String, String) {
     match names {
         [name] => (format!("volume {name}"), name.clone()),
         _ => (format!("{} volumes ({})", names.len(), names.join(", ")), format!("{} volumes", names.len())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_unique_name_of_an_existing_guest_stands_for_its_disks() {
+        let guest = |name: &str, state: v1::GuestState, disks: [&str; 2]| v1::GuestSummary {
+            name: name.into(),
+            state: state.into(),
+            disks: disks.map(|volume| v1::GuestDisk { volume: volume.into(), ..Default::default() }).into(),
+            ..Default::default()
+        };
+        let guests = [
+            guest("vm-100:east", v1::GuestState::Protected, ["a", "b"]),
+            guest("vm-100:west", v1::GuestState::Unprotected, ["c", "d"]),
+            guest("deleted", v1::GuestState::Absent, ["a", "c"]),
+        ];
+        assert_eq!(disks_of(&guests, "vm-100:west").unwrap(), ["c", "d"]);
+        assert_eq!(disks_of(&guests, "vm-100").unwrap_err().code, ErrorCode::USAGE);
+        assert_eq!(disks_of(&guests, "deleted").unwrap(), ["deleted"]);
     }
 }

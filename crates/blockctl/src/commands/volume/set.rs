@@ -61,7 +61,7 @@ impl Targets {
 /// Change properties of volumes, which may be in use.
 ///
 /// Each change is KEY=VALUE. The keys are `iops`, `throughput`, `burst`, `class`, `grow_up_to`, `expires_after`,
-/// `rewind`, `rewind_group`, `follow_after`, `latency`, `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync
+/// `follow_after`, `latency`, `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync
 /// replicas that a write needs). The value `none` lifts a limit, and `inherit` returns to that of the class or project.
 ///
 /// Replicas are added or removed in the background, also for the volume's snapshots. Lowering `copies` or
@@ -126,14 +126,8 @@ impl Set {
         };
         let outcome = format!("{} on {object}", words.join(" "));
         let reduces = before.iter().any(lowers);
-        let window = request.config.as_ref().and_then(|config| config.properties.get("rewind"));
-        let window = window.map(|text| proto::text::parse_duration(text).map_or(0, values::millis));
-        let longest = before.iter().filter_map(|old| Some(old.rewind.as_ref()?.window_ms)).max();
-        let shortens = window.is_some() && window < longest;
-        let loss = text_if(reduces, " and reduce its redundancy")
-            + &text_if(shortens, " and drop any older rewind history");
-        let change =
-            context.risky_change(&format!("set {outcome}{loss}"), &confirmation, reduces || shortens)?;
+        let loss = text_if(reduces, " and reduce its redundancy");
+        let change = context.risky_change(&format!("set {outcome}{loss}"), &confirmation, reduces)?;
         send(&change, &names, &request).await?;
         match &before[..] {
             _ if context.dry_run => Ok(change.preview()),
@@ -166,7 +160,7 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
     }
     if after.class != before.class {
         lines.push(format!(
-            "Its pool, copies, encryption, snapshot policy and expiry are unchanged: blockctl volume show --properties {name}"
+            "Its pool, copies, encryption and expiry are unchanged: blockctl volume show --properties {name}"
         ));
     }
     let json = json!({
@@ -178,7 +172,7 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
 /// Set or remove labels on volumes.
 ///
 /// KEY=VALUE sets a label, and KEY- removes one. `volume list`, `volume set`, `volume delete` and `snapshot create`
-/// can select volumes by their labels.
+/// can select volumes by their labels. Volumes with the same label `guest` are captured and restored together.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume label web app=shop reviewed-", "volume label --project genomics owner=ann"))]
 pub struct Label {

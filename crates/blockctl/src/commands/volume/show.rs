@@ -225,7 +225,8 @@ fn to_text(volume: &v1::Volume) -> String {
         ("Way back", lost.advice),
         ("Parent", volume.parent.as_ref().map(ToString::to_string).unwrap_or_default()),
         ("Rewind", volume.rewind.as_ref().map(rewind::history_text).unwrap_or_default()),
-        ("Policies", list(&volume.policies)),
+        ("Guest", text_if(volume.guest != volume.name, &volume.guest)),
+        ("Plan", volume.plan.clone()),
         ("Quota", quota.unwrap_or_default()),
         (
             "Published to",

@@ -34,12 +34,14 @@ impl MetaState {
         let owner = self.index.volume_names.insert(volume.name.clone(), id);
         assert!(owner.is_none(), "the caller has checked that the name is free");
         self.volumes.insert(id, volume);
+        self.announce(Fact::VolumeChanged(id));
     }
 
     /// Removes the row of a volume, whether it is live or in the trash. Its branches remain.
     pub(crate) fn remove_volume(&mut self, id: VolumeId) -> Volume {
         if let Some(volume) = self.volumes.remove(&id) {
             self.index.volume_names.remove(&volume.name);
+            self.announce(Fact::VolumeChanged(id));
             return volume;
         }
         self.trash.remove(&id).expect("the caller looked it up").volume
@@ -73,6 +75,13 @@ impl MetaState {
         let branch = volume.branch;
         self.insert_volume(id, Volume { name: name.into(), ..volume });
         self.record_change(Change::Branch(branch));
+        self.label_changed(id, branch);
+    }
+
+    /// Undoes [`MetaState::undelete_volume`] within the same command. `row` is the one that the trash had.
+    pub(crate) fn return_to_trash(&mut self, id: VolumeId, row: Trashed) {
+        let branch = self.remove_volume(id).branch;
+        self.trash.insert(id, row);
         self.label_changed(id, branch);
     }
 

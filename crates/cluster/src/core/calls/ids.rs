@@ -100,6 +100,8 @@ pub(crate) enum ProposalKey {
     HistoryExtension,
     /// The expiry of rewind points.
     HistoryExpiry,
+    /// The removal of configurations of guests that nothing needs.
+    GuestRecords,
     /// Giving up a client of a failed node.
     Clients(NodeId),
     /// A plan of the housekeeping of backups.

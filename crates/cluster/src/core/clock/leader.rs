@@ -134,7 +134,7 @@ impl Core {
             health: Health::Warn.into(),
             code: health_codes::CLOCK_SKEW.into(),
             text: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
-            action: "synchronize the clocks (NTP); policies and lifecycle rules are paused until then".into(),
+            action: "synchronize the clocks (NTP); plans and lifecycle rules are paused until then".into(),
             ..Default::default()
         });
     }

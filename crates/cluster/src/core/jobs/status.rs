@@ -51,7 +51,7 @@ fn describe_problem(state: &MetaState, branch: BranchId, scope: Option<&Scope>, 
         JobBlocker::KeyUnavailable => "waiting for the volume's key; see blockctl key status".to_owned(),
         JobBlocker::ParentUnavailable => "no replica of the parent is reachable".to_owned(),
         JobBlocker::Snapshot { generation } if state.is_rewind_point((branch, generation)) => {
-            "the rewind history still depends on the parent: wait until it has expired, or set rewind=none"
+            "the rewind history still depends on the parent: wait until it has expired, or turn it off in the plan"
                 .to_owned()
         }
         JobBlocker::Snapshot { generation } => {

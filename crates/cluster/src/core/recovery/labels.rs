@@ -6,6 +6,7 @@
 //! reported first, and the other volume gets its branch ID as a suffix.
 
 use crate::core::commands::validate::check_volume_name;
+use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{Trashed, Volume};
@@ -99,6 +100,7 @@ impl MetaState {
             self.index.volume_names.insert(volume.name.clone(), id);
             self.volumes.insert(id, volume);
         }
+        self.announce(Fact::VolumeChanged(id));
         if let Some(recovery) = self.recovery_mut() {
             recovery.labels_as_of.insert(id.0, label.as_of);
         }
@@ -111,6 +113,7 @@ impl MetaState {
         self.index.volume_names.remove(&old.name);
         self.index.volume_names.insert(name.clone(), id);
         self.volumes.insert(id, Volume { name, ..old });
+        self.announce(Fact::VolumeChanged(id));
         self.queue_retention_lists(old.branch);
     }
 

@@ -76,6 +76,7 @@ impl MetaState {
         // The jobs and the features come first, because the later steps leave the index outdated until it is rebuilt.
         self.restore_jobs(at_ms);
         self.announce(Fact::MetadataRestored);
+        self.announce(Fact::CommandEnded { at: at_ms });
         self.abort_sessions_and_seals();
         self.name_hidden();
         // Frozen branches get no retention lists.

@@ -17,10 +17,9 @@ use std::collections::BTreeMap;
 /// When a schedule next runs on a volume. Only `slot_ms` is without the jitter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Due {
-    /// The slot has been due from `since_ms`. The next one takes its place at `until_ms`.
+    /// The slot is due. The next one takes its place at `until_ms`.
     Now {
         slot_ms: u64,
-        since_ms: u64,
         until_ms: u64,
     },
     At {
@@ -53,7 +52,7 @@ pub(crate) fn due(state: &MetaState, (volume, id): RunKey, wall_ms: u64) -> Due 
     let latest = row.times.iter().filter_map(|times| times.last_until(reached_ms)).max();
     if let Some(slot_ms) = latest.filter(|slot_ms| run.may_run(*slot_ms, wall_ms)) {
         let until_ms = row.next_slot_after(reached_ms).map_or(u64::MAX, delayed);
-        return Due::Now { slot_ms, since_ms: delayed(slot_ms), until_ms };
+        return Due::Now { slot_ms, until_ms };
     }
     match row.next_slot_after(reached_ms.max(run.last_slot_ms)) {
         Some(slot_ms) => Due::At { wall_ms: delayed(slot_ms) },
@@ -80,15 +79,11 @@ pub(crate) fn overdue<A: prost::Name>(state: &MetaState, deadline_ms: u64) -> Ve
     overdue
 }
 
-/// Returns by how many milliseconds the volume's runs follow their slots. All volumes of a group have the same delay.
+/// Returns by how many milliseconds the volume's runs follow their slots. All disks of a guest have the same delay.
 fn delay_ms(state: &MetaState, row: &ScheduleRow, volume: VolumeId) -> u64 {
     if row.jitter_ms == 0 {
         return 0;
     }
-    let seed = match state.volume_group(volume) {
-        Some((.., name)) => xxh3(0, name.as_bytes()),
-        None if volume == WHOLE_CLUSTER => xxh3(0, row.name.as_bytes()),
-        None => volume.0,
-    };
-    jitter(seed, row.jitter_ms)
+    let name = state.guest_of(volume).map_or_else(|| row.name.clone(), |guest| guest.name);
+    jitter(xxh3(0, name.as_bytes()), row.jitter_ms)
 }

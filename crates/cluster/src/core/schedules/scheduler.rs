@@ -19,7 +19,7 @@ use schema::refusal::AdminRefusal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The longest time between checks. They notice, for example, that a volume has left the trash or changed its group.
+/// The longest time between checks.
 const RECHECK_MS: u64 = 60_000;
 
 /// After a check, the next one waits a millisecond for each this many attachments.
@@ -146,13 +146,11 @@ impl Scheduler {
                 continue;
             }
             match due(state, (volume, id), wall_ms) {
-                Due::Now { slot_ms, until_ms, .. } => {
+                Due::Now { slot_ms, until_ms } => {
                     end_ms = end_ms.min(until_ms);
                     let is_done = self.retry_at((volume, id), slot_ms) == Time::NEVER;
                     if !is_done {
-                        // A volume without a group forms one of its own.
-                        let group = state.volume_group(volume).ok_or(volume);
-                        groups.entry((group, id, slot_ms)).or_default().push(volume);
+                        groups.entry((state.guest_of(volume), id, slot_ms)).or_default().push(volume);
                     }
                 }
                 Due::At { wall_ms: due_ms } => end_ms = end_ms.min(due_ms),

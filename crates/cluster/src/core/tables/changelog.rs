@@ -38,7 +38,7 @@ pub enum Change {
     Branch(BranchId),
     /// A setting of the cluster has changed.
     Settings,
-    /// A schedule was changed, attached, detached or run, or a hold has changed.
+    /// A schedule was changed, attached, detached or run, or a hold or the disks of a guest have changed.
     Schedules,
     /// The limits on the I/O of some volume may have changed.
     Limits,

@@ -1,8 +1,8 @@
 //! Registers the calls in `backups.proto` and `backup_daemons.proto`.
 //!
-//! The handlers see the earlier changes of their dry run, because a policy may name a repository that the run adds.
+//! The handlers see the earlier changes of their dry run, because a tier may name a repository that the run adds.
 
-use super::{Leader, coverage, daemons, jobs, kit, policies, repositories, results, review};
+use super::{Leader, coverage, daemons, jobs, kit, repositories, results, review};
 use crate::registry::Registry;
 use schema::rpc;
 
@@ -52,12 +52,6 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     register_read!(registry, rpc::ShowCoverage, coverage::show_coverage);
     register_read!(registry, rpc::ListDrills, results::list_drills);
     register_read!(registry, rpc::ListBackupDaemons, results::list_backup_daemons);
-
-    register_read!(registry, rpc::ListBackupPolicies, policies::list_backup_policies);
-    register_plan!(registry, rpc::SetBackupPolicy, policies::set_backup_policy);
-    register_plan!(registry, rpc::DeleteBackupPolicy, policies::delete_backup_policy);
-    register_plan!(registry, rpc::RunBackupPolicy, policies::run_backup_policy);
-    register_plan!(registry, rpc::ReleaseFromBackups, policies::release_from_backups);
 
     register_read!(registry, rpc::ShowReview, review::show_review);
     register_plan!(registry, rpc::ResumeCluster, review::resume_cluster);

@@ -66,13 +66,12 @@ impl BackupChange {
                 .fix("correct them, and repeat the request")
         };
         let written = self.check_form()?;
-        for (name, policy) in written.named::<BackupPolicy>() {
-            let schedule =
-                self.put_schedules.iter().find(|row| row.name == name && row.action.is::<StartBackups>());
-            let Some(selection) = schedule.and_then(|row| row.selection.as_ref()) else {
-                return Err(malformed("a backup policy can be written only together with its schedule"));
-            };
-            policy.validate(selection).map_err(|cause| refusal(ErrorCode::USAGE, "backup policy", cause))?;
+        for (name, _) in written.named::<BackupPolicy>() {
+            if !self.put_schedules.iter().any(|row| row.name == name && row.action.is::<StartBackups>()) {
+                return Err(malformed(
+                    "the row of a plan's backups can be written only together with its schedule",
+                ));
+            }
         }
         for Rule { spec, .. } in written.values::<Rule>() {
             let result = spec.validate().map_err(String::from).and_then(|()| spec.check_pattern());

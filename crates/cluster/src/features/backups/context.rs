@@ -3,7 +3,7 @@
 use crate::core::calls::call::{Call, Result};
 use crate::core::leader::Core;
 use crate::features::volumes::status::volume_line;
-use crate::features::{rewind, volumes};
+use crate::features::{plans, volumes};
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
@@ -35,7 +35,7 @@ pub fn invalid(message: impl Into<String>, fix: &str) -> AdminRefusal {
     Failure::new(ErrorCode::USAGE, message).fix(fix).into()
 }
 
-/// Checks the name of a repository, a policy, a rule or a hook.
+/// Checks the name of a repository, a rule or a hook.
 pub fn check_name(name: &str) -> Result<()> {
     let fix = "use at most 64 letters, digits, '-', '_' or '.', and do not begin with '-' or '.'";
     if schema::backups::is_valid_name(name) {
@@ -199,16 +199,14 @@ impl<'a> BackupContext<'a> {
         volumes
     }
 
-    /// Divides volumes into their rewind groups, such as the disks of each guest. A volume without a group is alone in
-    /// its own. The groups are in the order of their first members.
+    /// Divides volumes by their guests. The groups are in the order of their first members.
     ///
     /// Each group needs one task, because a task takes its snapshots only when it leaves the queue.
     pub fn by_guest(&self, volumes: &[String]) -> Vec<Vec<String>> {
         let mut groups: Vec<Vec<String>> = Vec::new();
         let mut positions = BTreeMap::new();
         for name in volumes {
-            let group =
-                self.state.volume_named(name).and_then(|(id, _)| rewind::rewind_group(self.state, id));
+            let group = self.state.volume_named(name).and_then(|(id, _)| plans::guest_of(self.state, id));
             let position = *positions.entry(group.ok_or(name)).or_insert(groups.len());
             match groups.get_mut(position) {
                 Some(members) => members.push(name.clone()),

@@ -3,7 +3,10 @@
 use super::context::BackupContext;
 use super::order::Found;
 use crate::core::calls::call::Result;
-use schema::rows::{BackupPolicy, Catalog};
+use crate::features::plans;
+use proto::VolumeId;
+use schema::backups::plan_of_policy;
+use schema::rows::Catalog;
 use schema::v1::{self, CoverageState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,23 +40,21 @@ pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Cover
 
     let mut volumes = cx.volumes();
     volumes.retain(|volume| cx.contains(&volume.name));
-    let mut policies = BTreeMap::<String, Vec<String>>::new();
-    for policy in super::policies::all(cx) {
-        for volume in policy.selection.selected_volumes(&volumes) {
-            policies.entry(volume).or_default().push(policy.name.into());
-        }
-    }
     let overdue = cx.backups().overdue_backups(cx.now_ms);
     let failed = cx.tables.failed_backups().map(|status| status.volume.as_str());
     let behind = BTreeSet::from_iter(overdue.iter().filter_map(|case| case.volume).chain(failed));
     let rows = volumes.iter().map(|volume| {
         let name = volume.name.as_str();
-        let policies = policies.remove(name).unwrap_or_default();
+        let is_captured = plans::is_captured(cx.state, VolumeId(volume.id));
+        let plan = plans::plan_of(cx.state, VolumeId(volume.id))
+            .filter(|plan| is_captured && !plan.backups.is_empty());
+        let policies = Vec::from_iter(plan.map(|plan| plan.name.clone()));
         let newest = owned.get(name).copied();
-        let is_late =
-            overdue.iter().any(|case| case.volume.is_none() && policies.iter().any(|own| own == case.policy));
+        let is_late = overdue.iter().any(|case| {
+            case.volume.is_none() && policies.iter().any(|own| own == plan_of_policy(case.policy))
+        });
         let state = match newest {
-            _ if !BackupPolicy::can_select(volume) => CoverageState::Exempt,
+            _ if !is_captured => CoverageState::Exempt,
             _ if policies.is_empty() => CoverageState::Unprotected,
             _ if is_late || behind.contains(name) => CoverageState::Behind,
             None => CoverageState::Waiting,

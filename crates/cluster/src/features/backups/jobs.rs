@@ -32,7 +32,7 @@ const DIRECT_BACKUPS: Privilege = Privilege {
 const PENDING_MAX: usize = 256;
 
 /// Starts the backups or the restore of a caller, unless an operator would fill the queue with them.
-fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
+pub fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
     fn project(work: &Work) -> Option<&str> {
         let volume = match work {
             Work::Backup(BackupWork { volumes, policy: None, .. }) => volumes.first()?,
@@ -125,15 +125,15 @@ fn find_backup<'a>(cx: &'a BackupContext, repository: &str, name: &str) -> Resul
 }
 
 pub fn start_restore<'a>(cx: &'a BackupContext, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
-    plan_restore(cx, request, None)
+    start(cx, vec![Work::Restore(plan_restore(cx, request, None)?)])
 }
 
 /// Checks and authorizes a restore, which may be a step of the job `recovery`.
-pub fn plan_restore<'a>(
-    cx: &'a BackupContext,
+pub fn plan_restore(
+    cx: &BackupContext,
     request: v1::StartRestoreRequest,
     recovery: Option<JobId>,
-) -> Result<Plan<'a>> {
+) -> Result<RestoreWork> {
     let v1::StartRestoreRequest {
         repository, mut backup, name: volume, size, mut properties, bwlimit, ..
     } = request;
@@ -178,7 +178,7 @@ pub fn plan_restore<'a>(
                 .with_exit(exit::CONFLICT);
         return Err(failure
             .cause("a restore never overwrites a volume")
-            .fix("restore under another name, or replace its contents with blockctl volume recover VOLUME")
+            .fix("restore under another name, or replace its contents with blockctl restore GUEST POINT")
             .into());
     }
     projects::check_new_name(cx.state, &volume)?;
@@ -186,10 +186,7 @@ pub fn plan_restore<'a>(
     if let Some(size) = size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)) {
         projects::check_new_size(cx.state, &volume, size)?;
     }
-    start(
-        cx,
-        vec![Work::Restore(RestoreWork { repository, backup, volume, recovery, size, properties, bwlimit })],
-    )
+    Ok(RestoreWork { repository, backup, volume, recovery, size, properties, bwlimit })
 }
 
 pub fn start_drill<'a>(cx: &'a BackupContext, request: v1::StartDrillRequest) -> Result<Plan<'a>> {

@@ -27,7 +27,7 @@ pub(super) mod jobs;
 pub mod kit;
 pub(super) mod order;
 pub(super) mod plan;
-mod policies;
+pub(super) mod policies;
 pub(super) mod recovery;
 mod repositories;
 mod results;
@@ -52,7 +52,7 @@ use crate::state::MetaState;
 use crate::stored::{Activity, BackupChange};
 use proto::{Time, VolumeId};
 use schema::backups::state::{BackupState, BackupTables, Task};
-use schema::rows::{Selection, StartBackups, StartDrills, StartUpkeep, TaskWork};
+use schema::rows::{StartBackups, StartDrills, StartUpkeep, TaskWork};
 use schema::table::Table;
 use schema::v1;
 
@@ -113,9 +113,6 @@ impl Feature for Leader {
     fn health(&self, view: &View, checks: &mut Vec<v1::HealthCheck>) {
         let cx = &BackupContext::new(view.core, view.state, None);
         checks.extend(review::warning(cx));
-        checks.extend(policies::uncovered(cx));
-        let selections = policies::all(cx).map(|policy| (policy.name, policy.selection));
-        checks.extend(Selection::claims_warning(selections, || cx.volumes()));
     }
 }
 

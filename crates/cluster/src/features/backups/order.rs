@@ -2,6 +2,7 @@
 
 use schema::rows::CatalogEntry;
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 /// A backup and the name of its repository.
 #[derive(Clone, Copy, Debug)]
@@ -34,4 +35,31 @@ impl Found<'_> {
         let known = self.compare(other).unwrap_or(Ordering::Equal);
         known.then(self.backup.taken_ms.cmp(&other.backup.taken_ms)).is_gt()
     }
+}
+
+/// Orders items by their backups. That order is only partial, so the repositories' lists are merged, not sorted as one.
+pub(crate) fn newest_first<'a, T>(mut items: Vec<T>, found: impl Fn(&T) -> Found<'a>) -> Vec<T> {
+    items.sort_by_key(|item| (found(item).backup.sequence, found(item).backup.taken_ms));
+    let mut lists = BTreeMap::<&str, Vec<T>>::new();
+    for item in items {
+        lists.entry(found(&item).repository).or_default().push(item);
+    }
+    Vec::from_iter(std::iter::from_fn(|| {
+        let ends = lists.values().filter_map(|list| list.last()).map(&found);
+        let newest = ends.reduce(|best, next| if next.seems_newer_than(&best) { next } else { best })?;
+        lists.get_mut(newest.repository)?.pop()
+    }))
+}
+
+/// Returns the index of the backup that is certain to have the latest state. Each repository's newest must come first.
+pub(crate) fn latest<'a>(backups: impl Iterator<Item = (usize, Found<'a>)>) -> Option<usize> {
+    let mut rivals = BTreeMap::<&str, (usize, Found<'a>)>::new();
+    for (index, found) in backups {
+        rivals.entry(found.repository).or_insert((index, found));
+    }
+    let certain = rivals.values().filter(|(_, found)| {
+        !found.is_historical()
+            && rivals.values().all(|(_, rival)| found.compare(rival).is_some_and(Ordering::is_ge))
+    });
+    certain.map(|(index, _)| *index).min()
 }

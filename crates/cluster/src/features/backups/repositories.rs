@@ -213,7 +213,7 @@ fn users(backups: &BackupState, name: &str) -> Vec<String> {
     let may_use =
         |task: &&Task| task.work.repository() == Some(name) || task.work.kind() == v1::JobKind::Archive;
     policies
-        .map(|(name, _)| format!("policy {name}"))
+        .map(|(name, _)| format!("plan {}", schema::backups::plan_of_policy(name)))
         .chain(standbys.map(|(name, _)| format!("standby {name}")))
         .chain(patterns.map(|pattern| format!("standby {pattern}")))
         .chain(cold.map(|cold| format!("cold volume {}", cold.volume)))
@@ -228,7 +228,7 @@ pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) ->
     let users = users(cx.backups(), name).join(", ");
     if !users.is_empty() {
         let failure = Failure::new(ErrorCode::REPOSITORY_IN_USE, format!("repository {name} is in use"));
-        let fix = "delete its policies and standbys, recall its cold volumes, unset its tier, and wait for its jobs";
+        let fix = "remove it from its plans, delete its standbys, recall its cold volumes, unset its tier, and wait for its jobs";
         return Err(failure.cause(format!("it is needed by {users}")).fix(fix).into());
     }
     let url = cx.tables.value::<RepositoryConfig>(name).unwrap_or_default().url;

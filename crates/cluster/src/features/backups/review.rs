@@ -4,12 +4,12 @@ use super::context::{BackupContext, invalid};
 use super::plan::Plan;
 use crate::core::calls::call::Result;
 use crate::core::calls::lookup::find_volume;
-use crate::features::{projects, rewind, snapshots};
+use crate::features::{plans, projects, rewind};
 use errors::health_codes;
 use proto::VolumeId;
 use proto::text::format_ms;
 use schema::rows::task_work::Work;
-use schema::rows::{BackupPolicy, Rule, Standby, StandbySource};
+use schema::rows::{Rule, Standby, StandbySource};
 use schema::v1::{self, EventKind, HoldKind};
 
 fn paused_since_ms(cx: &BackupContext) -> Option<u64> {
@@ -66,7 +66,7 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
         );
     }
     for (name, &id) in &cx.state.index().volume_names {
-        let effect = match rewind::rewind_window_ms(cx.state, id) {
+        let effect = match plans::history_lifetime_ms(cx.state, id) {
             0 if rewind::last_minute(cx.state, id).is_none() => continue,
             0 => "is dropped".to_owned(),
             window_ms => format!("expires after {}", format_ms(window_ms)),
@@ -74,22 +74,23 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
         add(
             format!("rewind history of {name}"),
             &effect,
-            format!("blockctl volume set {name} rewind=DURATION"),
+            match plans::plan_of(cx.state, id) {
+                Some(plan) => format!("blockctl plan set {} --rewind DURATION", plan.name),
+                None => format!(
+                    "blockctl plan set NAME --for guest:{} --rewind DURATION",
+                    plans::guest_name(cx.state, id)
+                ),
+            },
         );
     }
-    for name in snapshots::policies(cx.state).values().map(|policy| &policy.name) {
-        add(
-            format!("snapshot policy {name}"),
-            "deletes old snapshots",
-            format!("blockctl snapshot policy show {name}"),
-        );
-    }
-    for (name, _) in cx.tables.named::<BackupPolicy>() {
-        add(
-            format!("backup policy {name}"),
-            "deletes old backups",
-            format!("blockctl backup policy show {name}"),
-        );
+    for (name, plan) in plans::all(cx.state) {
+        let effect = match (plan.snapshots.is_some(), !plan.backups.is_empty()) {
+            (true, true) => "deletes old snapshots and backups",
+            (true, false) => "deletes old snapshots",
+            (false, true) => "deletes old backups",
+            (false, false) => continue,
+        };
+        add(format!("plan {name}"), effect, format!("blockctl plan list {name}"));
     }
     for (name, rule) in cx.tables.named::<Rule>().filter(|(_, rule)| rule.spec.enabled) {
         add(

@@ -1,8 +1,8 @@
 //! The handlers of the calls in `projects.proto`.
 
 use super::Leader;
-use super::privileges::{changes_limits, default_class, sets_window};
-use super::resolve::{class_named, class_of, definition_views, project, property_views, volumes_of_project};
+use super::privileges::{changes_limits, default_class};
+use super::resolve::{class_of, definition_views, project, property_views, volumes_of_project};
 use super::rows::property_edits;
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::finish;
@@ -92,7 +92,7 @@ fn define(
     if mode == WriteMode::Update && is_sensitive {
         call.require_fresh_login()?;
     }
-    if mode == WriteMode::Replace || (mode == WriteMode::Update && sets_window(&edits)) {
+    if mode == WriteMode::Replace {
         call.require_fresh_login()?;
     }
     Ok(DefinitionSet { owner: owner.into(), name, mode: mode.into(), edits: property_edits(&edits) })
@@ -109,14 +109,10 @@ fn delete_project(
 
 fn delete_class(
     _: &mut Leader,
-    cx: &mut Context,
-    call: &Call,
+    _: &mut Context,
+    _: &Call,
     request: v1::DeleteDefinitionRequest,
 ) -> Result<Reply<v1::Done>> {
-    // Deleting a preset resets it even while volumes use it, which can shorten their rewind history.
-    if class_named(cx.state, &request.name).is_some_and(|class| class.contains_key(&Property::Rewind)) {
-        call.require_fresh_login()?;
-    }
     Ok(Reply::propose(DefinitionDelete { owner: Owner::Class.into(), name: request.name }))
 }
 

@@ -7,13 +7,12 @@ use super::resolve::{
     volumes_of_project,
 };
 use super::rows::{edits_of, level_of};
-use super::windows::check_windows_without;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_copies, check_labels, check_name};
+use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
 use crate::features::{access, volumes};
-use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{
     ClassChange, DefinitionDelete, DefinitionSet, Expiry, VolumeConfig, VolumeCreate, VolumeExpire,
@@ -110,14 +109,6 @@ impl Apply for DefinitionSet {
         level_of(self.edits.iter().map(|edit| edit.property))
     }
 
-    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
-        let names_window = self.edits.iter().any(|edit| edit.property == Property::Rewind);
-        if self.mode() == WriteMode::Replace && !names_window {
-            check_windows_without(view.state, self.owner(), &self.name)?;
-        }
-        Ok(())
-    }
-
     fn request_text(&self, _: &MetaState) -> Option<String> {
         None
     }
@@ -176,14 +167,6 @@ impl Apply for DefinitionDelete {
         definitions_changed(state, at, CatalogEvent::Deleted { owner, name, is_preset });
         Ok(AdminResponse::Done)
     }
-
-    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
-        // No other definition can be deleted while it has volumes.
-        if self.is_preset() {
-            check_windows_without(view.state, Owner::Class, &self.name)?;
-        }
-        Ok(())
-    }
 }
 
 fn definitions_changed(state: &mut MetaState, at: u64, event: CatalogEvent) {
@@ -191,34 +174,17 @@ fn definitions_changed(state: &mut MetaState, at: u64, event: CatalogEvent) {
     state.log_event(at, EventKind::Catalog(event));
 }
 
-/// Refuses to delete a snapshot policy that a project or a class names.
-pub(crate) fn check_policy_unused(state: &MetaState, name: &str) -> Result<(), AdminRefusal> {
-    let users = state.features.projects.naming(Property::SnapshotPolicy, name);
-    if users.is_empty() {
-        return Ok(());
-    }
-    Err(CatalogRefusal::in_use(format!("Policy {name}"), users).into())
-}
-
-/// Checks a new volume against the rules and the quotas of its class and its project. `snapshots` is the number of
-/// snapshots that its policy will retain.
+/// Checks a new volume against the rules and the quotas of its class and its project.
 pub(crate) fn check_creation(
     state: &MetaState,
     create: &VolumeCreate,
     placement: &Placement,
-    snapshots: u64,
 ) -> Result<(), AdminRefusal> {
     let name = create.name.as_str();
     let local = &create.config.local;
     check_encrypted(state, name, create.key.is_some())?;
     check_references(state, &local.iter().map(|(key, value)| (*key, Some(value.clone()))).collect())?;
     let layers = layers(state, name, Some(local));
-    if let Some((limit, source)) = layers.number(Property::MaxSnapshots)
-        && snapshots > limit
-    {
-        let name = name.to_owned();
-        return Err(CatalogRefusal::TooManySnapshots { name, needs: snapshots, limit, source }.into());
-    }
     let size = create.geometry.size;
     let copies = create.class.copies();
     check_demand(state, &Demand { volume: None, name, size, copies, pool: &placement.pool, layers })
@@ -331,6 +297,7 @@ fn set_entry(state: &mut MetaState, volume: VolumeId, entry: VolumeConfig) {
     } else {
         entries.insert(volume, entry);
     }
+    state.announce(Fact::VolumeChanged(volume));
 }
 
 /// Records that the nodes need the limits of a new volume, if it has any.

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - Only existing volumes, including those in the trash, have a row, and no row is empty.
-//! - Every class that a volume or a project names exists, and so does every policy that a class or a project names.
+//! - Every class that a volume or a project names exists.
 //! - No command lets a project grow beyond its quotas. A quota may be lowered below the present usage.
 //! - No command puts an unencrypted volume into a project that requires encryption.
 //! - A volume's project may be missing after a recovery from the drives. It then has no quotas or defaults.
@@ -24,16 +24,15 @@ mod resolve;
 mod rows;
 #[cfg(test)]
 mod tests;
-mod windows;
 
 pub use calls::parse_edits;
 pub(crate) use commands::{
-    catalog_created, catalog_edited, catalog_renamed, catalog_restored, check_creation, check_policy_unused,
-    edited_settings, end_unintended_expiry,
+    catalog_created, catalog_edited, catalog_renamed, catalog_restored, check_creation, edited_settings,
+    end_unintended_expiry,
 };
 pub use media::volumes_on_slow_media;
 pub(crate) use old_data::{check_old_data, keeps_too_much, project_of_volume, surplus, with_quota};
-pub(crate) use privileges::{changes_limits, default_class, sets_window};
+pub(crate) use privileges::{changes_limits, default_class};
 pub(crate) use quota::{
     NewVolume, check_arrival, check_growth, check_joint_demand, check_rename, check_snapshot_limit,
 };
@@ -45,7 +44,6 @@ pub use resolve::{
 pub(crate) use resolve::{layers, layers_of};
 pub(crate) use rows::level_of;
 pub use rows::property_edits;
-pub(crate) use windows::{check_window_after, check_window_as};
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
@@ -70,8 +68,6 @@ pub struct Resolved {
     pub class: Class,
     /// The drives that may hold its replicas.
     pub placement: Placement,
-    /// The name of the snapshot policy to attach.
-    pub policy: Option<String>,
     /// Its lifetime in milliseconds.
     pub expires_after_ms: Option<u64>,
     /// Its row, without the expiry.
@@ -99,7 +95,6 @@ impl Resolved {
             placement: Some(self.placement),
             config: self.entry,
             expires_after_ms: self.expires_after_ms,
-            policy: self.policy,
             key: self.key,
         }
     }

@@ -5,11 +5,6 @@ use crate::state::MetaState;
 use schema::catalog::is_required;
 use schema::properties::{Edits, Property};
 
-/// Returns whether the edits can change a rewind window. Shortening one drops history, and so needs a fresh login.
-pub(crate) fn sets_window(edits: &Edits) -> bool {
-    edits.contains_key(&Property::Rewind) || edits.contains_key(&Property::Class)
-}
-
 /// Returns the class that the project gives to its new volumes.
 pub(crate) fn default_class<'a>(state: &'a MetaState, name: &str) -> Option<&'a str> {
     project(state, name)?.properties.get(&Property::Class)?.name()

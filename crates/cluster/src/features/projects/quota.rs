@@ -10,8 +10,8 @@ use crate::core::commands::validate::check_volume_name;
 use crate::features::snapshots;
 use crate::state::MetaState;
 use crate::stored::VolumeCreate;
+use proto::VolumeId;
 use proto::names::project_of;
-use proto::{ScheduleId, VolumeId};
 use schema::catalog::{CatalogRefusal, Layers};
 use schema::properties::Property;
 use schema::refusal::AdminRefusal;
@@ -161,20 +161,13 @@ fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume])
     Ok(())
 }
 
-/// Checks the limit of the volume's class or project for one more manual snapshot, or else for all that `policy`
-/// retains.
-pub(crate) fn check_snapshot_limit(
-    state: &MetaState,
-    volume: VolumeId,
-    policy: Option<ScheduleId>,
-) -> Result<(), AdminRefusal> {
-    if policy.is_none() {
-        check_old_data(state, project_of_volume(state, volume))?;
-    }
+/// Checks the limit of the volume's class or project for one more manual snapshot.
+pub(crate) fn check_snapshot_limit(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    check_old_data(state, project_of_volume(state, volume))?;
     let Some((limit, source)) = layers_of(state, volume).number(Property::MaxSnapshots) else {
         return Ok(());
     };
-    let needs = snapshots::quota_demand(state, volume, policy) + u64::from(policy.is_none());
+    let needs = snapshots::quota_demand(state, volume) + 1;
     if needs <= limit {
         return Ok(());
     }

@@ -4,8 +4,7 @@ use super::Resolved;
 use super::encryption::resolve_encryption;
 use super::media::{check_media, pool_for};
 use crate::core::commands::validate::{check_copies, check_labels};
-use crate::features::snapshots::policy::policy_names;
-use crate::features::{keys, snapshots};
+use crate::features::keys;
 use crate::state::MetaState;
 use crate::stored::{Branch, Class, ClassChange, InitialValue, VolumeConfig};
 use proto::limits::CHUNK_SHIFT_DEFAULT;
@@ -161,7 +160,6 @@ pub fn resolve_new(
         None => drop(take(Property::ChunkSize)),
         Some(source) => check_chunk_size(state, source, local.get(&Property::ChunkSize))?,
     }
-    let policy = take(Property::SnapshotPolicy).and_then(|policy| policy.name().map(String::from));
     let expires_after_ms = take(Property::ExpiresAfter).and_then(|lifetime| lifetime.number());
     let media = layers.get(Property::Media).filter(|(_, from)| model.is_none() || *from == Source::Local);
     media.iter().try_for_each(|media| check_media(state, name, &placement.pool, media))?;
@@ -182,7 +180,7 @@ pub fn resolve_new(
         expiry: None,
         created_by_job: config.created_by_job.clone().filter(|tag| !tag.is_empty()),
     };
-    Ok(Resolved { class, placement, policy, expires_after_ms, entry, key })
+    Ok(Resolved { class, placement, expires_after_ms, entry, key })
 }
 
 /// Refuses a clone's `own` chunk size unless it is that of its source.
@@ -248,7 +246,7 @@ pub(super) fn placement_with(
     Placement { pool: pool.unwrap_or(base.pool), domain: domain.into(), zones }
 }
 
-/// Fails unless the class, the pool and the policy that `edits` name exist.
+/// Fails unless the class and the pool that `edits` name exist.
 pub(super) fn check_references(state: &MetaState, edits: &Edits) -> Result<(), AdminRefusal> {
     let named = |property| edits.get(&property)?.as_ref()?.name();
     if let Some(name) = named(Property::Class).filter(|name| class_named(state, name).is_none()) {
@@ -257,7 +255,7 @@ pub(super) fn check_references(state: &MetaState, edits: &Edits) -> Result<(), A
     if let Some(name) = named(Property::Pool).filter(|name| !state.pool_exists(name)) {
         return Err(CatalogRefusal::NoPool { name: name.into() }.into());
     }
-    named(Property::SnapshotPolicy).map_or(Ok(()), |name| snapshots::find_policy(state, name).map(drop))
+    Ok(())
 }
 
 /// Describes the properties of a volume that is not in the trash.
@@ -286,11 +284,8 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
     let expiry = entry.expiry.map(|at| format_date(state.header.clock.date_of(at.uptime_ms, at.wall_ms)));
     let source = entry.initial_value(Property::ExpiresAfter).map_or(Source::Local, InitialValue::source);
     let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
-    let shown = Property::all().filter(|property| {
-        property.applies_to(Owner::Class)
-            || *property == Property::RewindGroup
-            || entry.local.contains_key(property)
-    });
+    let shown = Property::all()
+        .filter(|property| property.applies_to(Owner::Class) || entry.local.contains_key(property));
     let current = shown.filter(|property| !property.is_initial()).map(|property| {
         let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
         v1::PropertyValue {
@@ -306,13 +301,12 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
 }
 
 /// Returns the present values of the properties that a volume takes at its creation, and whether each is the default.
-fn initial_values(state: &MetaState, volume: VolumeId) -> [(Property, Value, bool); 11] {
+fn initial_values(state: &MetaState, volume: VolumeId) -> [(Property, Value, bool); 10] {
     let Branch { class, geometry, .. } = state.branches[&state.volumes[&volume].branch];
     let placement = state.placement(volume);
     let domain = placement.domain();
     let Placement { pool, zones, .. } = placement;
     let names = |names: BTreeSet<String>| if names.is_empty() { Value::None } else { Value::Names(names) };
-    let policies = names(policy_names(state, volume).into_iter().collect());
     let is_plain = keys::key_of_volume(state, volume).is_none();
     let encryption = Value::Name(if is_plain { OFF } else { ON }.into());
     [
@@ -338,7 +332,6 @@ fn initial_values(state: &MetaState, volume: VolumeId) -> [(Property, Value, boo
         (Property::FailureDomain, domain_value(domain), domain == FailureDomain::Node),
         (Property::Zones, names(zones.0), false),
         (Property::Encryption, encryption, is_plain),
-        (Property::SnapshotPolicy, policies, false),
     ]
 }
 

@@ -11,20 +11,17 @@ use super::View;
 use crate::core::branches::seal::commands::{GROUP_MAX, SnapshotOwner};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
-use crate::features::{projects, volumes};
+use crate::features::{guests, plans, projects, volumes};
 use crate::state::MetaState;
 use crate::stored::{
     HistoryDrop, HistoryExtend, HistoryRecord, IdlePoint, Rewind, RewindItem, RewindPoint, SnapshotItem,
     SnapshotState, SnapshotsStarted, ViewId,
 };
-use proto::names::project_of;
 use proto::text::format_minute;
 use proto::{BranchId, Geometry, SnapshotId, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::event::EventKind;
-use schema::properties::Property;
 use schema::refusal::AdminRefusal;
-use schema::selector::{PVE_GUEST, PVE_OWNER};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A point is discarded unless it is sealed this soon after the start of its minute. After an outage of metad, a seal
@@ -34,28 +31,9 @@ pub const SEALED_WITHIN_MS: u64 = 20_000;
 /// The most points that the leader extends or drops with one command. It holds at least one group.
 pub const POINTS_PER_COMMAND: usize = 2 * GROUP_MAX;
 
-/// Returns for how many milliseconds the volume keeps its history, or 0 if it keeps none.
+/// Returns for how many milliseconds the volume's plan keeps each minute, or 0 if it records none.
 pub fn rewind_window_ms(state: &MetaState, volume: VolumeId) -> u64 {
-    state.layers_of(volume).number(Property::Rewind).map_or(0, |(window, _)| window)
-}
-
-/// Returns the project, the Proxmox VE cluster and the name of the volume's rewind group. A group never spans
-/// projects, because its members wait for each other.
-pub fn rewind_group(state: &MetaState, volume: VolumeId) -> Option<(Option<&str>, Option<&str>, &str)> {
-    let name = &state.volumes.get(&volume)?.name;
-    let entry = projects::catalog_entry(state, volume);
-    let group = match entry.and_then(|entry| entry.local.get(&Property::RewindGroup)) {
-        Some(value) => value.name()?,
-        None => {
-            if let Some(owner) = entry.and_then(|entry| entry.labels.get(PVE_OWNER)) {
-                let guest = entry?.labels.get(PVE_GUEST)?;
-                return Some((project_of(name), Some(owner.as_str()), guest.as_str()));
-            }
-            let (guest, number) = name.rsplit('/').next()?.rsplit_once("-disk-")?;
-            number.parse::<u32>().is_ok().then_some(guest)?
-        }
-    };
-    Some((project_of(name), None, group))
+    plans::assignment(state, volume).map_or(0, |row| row.window_ms)
 }
 
 /// Returns the sealed points of a volume, including those from before a rollback, oldest first.
@@ -131,9 +109,18 @@ pub(super) fn extensible_points(
         // A point never spans a minute that was not confirmed in its own time.
         let is_adjacent = point.last_ms + MINUTE == minute_ms;
         let has_same_size = state.snapshots[&view].size == row.geometry.size;
-        (is_recorded && is_adjacent && has_same_size).then_some(view)
+        (is_recorded && is_adjacent && has_same_size && has_same_configuration(state, row.volume, view))
+            .then_some(view)
     };
     branches.map(newest).collect::<Option<Vec<_>>>().filter(|views| are_one_instant(state, views))
+}
+
+/// Returns whether a point still has the present configuration of its guest in Proxmox VE.
+fn has_same_configuration(state: &MetaState, volume: VolumeId, point: View) -> bool {
+    let then = guests::record_at(state, volume, point).map(|(number, _)| number);
+    let now = guests::latest_record(state, volume).map(|(number, _)| number);
+    // A disk that has left its guest still has a latest record, but no new point would get it.
+    then == now || plans::guest_of(state, volume).is_none_or(|guest| guest.owner.is_none())
 }
 
 /// Returns whether the confirmation is that of the branch's newest session. Without a confirmation, no session may

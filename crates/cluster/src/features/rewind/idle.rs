@@ -1,4 +1,4 @@
-//! Finds out which rewind groups have not changed since their newest points.
+//! Finds out which guests have not changed since their newest points.
 //!
 //! The leader asks the sessions after a minute has begun, and an answer repeats the minute and the point. Every member
 //! of an idle group therefore equalled its point when the question was sent, so the group needs no pause.

@@ -1,9 +1,9 @@
 //! Finds the points of a minute, and the histories that occupy a drive.
 
 use super::View;
-use super::commands::{are_one_instant, droppable_history, history, rewind_group, rewind_window_ms};
-use crate::core::branches::seal::commands::GROUP_MAX;
+use super::commands::{droppable_history, history, rewind_window_ms};
 use crate::core::calls::lookup::{find_snapshot, find_volume};
+use crate::features::plans;
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure};
 use proto::text::{abbreviate, format_date, format_minute, parse_date};
@@ -11,7 +11,7 @@ use proto::{DriveId, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::refusal::AdminRefusal;
 use schema::v1::SnapshotName;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Returns the volumes whose history uses the drive and may be dropped, each with the uptime of its oldest point.
 pub(crate) fn histories_on(state: &MetaState, drive: DriveId) -> BTreeMap<VolumeId, u64> {
@@ -28,53 +28,20 @@ pub(crate) fn find_source(state: &MetaState, volume: &str, word: &str) -> Result
     let minute = word.split_once('~').map_or(word, |(minute, _)| minute);
     match parse_date(minute).ok().filter(|_| minute.contains(':')) {
         Some(minute_ms) if minute != word => find_reading(state, volume, minute_ms, word),
-        Some(minute_ms) => Ok(find_point(state, volume, minute_ms)?.1),
+        Some(minute_ms) => find_point(state, volume, minute_ms),
         None => Ok(find_snapshot(state, &SnapshotName { volume: volume.into(), snapshot: word.into() })?.0),
     }
 }
 
-/// Returns the names of the volumes in the rewind group of `volume`. They are all in its project.
+/// Returns the names of the disks that are recorded with `volume`, unless it is alone. They are all in its project.
 pub(super) fn group_members(state: &MetaState, volume: VolumeId) -> Vec<String> {
-    let Some(group) = rewind_group(state, volume) else { return Vec::new() };
-    let all = state.index().volume_names.iter().filter(|(_, id)| rewind_group(state, **id) == Some(group));
-    // The volume of a drill has the properties of its original.
-    all.filter(|(_, id)| state.hold(**id).is_none()).map(|(name, _)| name.clone()).collect()
-}
-
-/// Returns the volumes together with the other members of their rewind groups, sorted by name.
-pub(crate) fn with_their_groups(state: &MetaState, names: &[String]) -> Result<Vec<String>, AdminRefusal> {
-    let mut all = BTreeSet::new();
-    for name in names {
-        if all.insert(name.clone()) {
-            all.extend(group_members(state, find_volume(state, name)?));
-        }
-        if all.len() > GROUP_MAX {
-            return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
-        }
+    let mut disks =
+        plans::guest_of(state, volume).map(|guest| plans::disks_of(state, &guest)).unwrap_or_default();
+    disks.retain(|id| state.hold(*id).is_none());
+    if disks.len() < 2 {
+        return Vec::new();
     }
-    Ok(Vec::from_iter(all))
-}
-
-/// Looks up the point of each volume for a minute, and checks that all are from one instant.
-pub(crate) fn find_points(
-    state: &MetaState,
-    names: &[String],
-    minute_ms: u64,
-) -> Result<Vec<(VolumeId, View)>, AdminRefusal> {
-    if !(1..=GROUP_MAX).contains(&names.len()) || BTreeSet::from_iter(names).len() != names.len() {
-        return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
-    }
-    let points =
-        names.iter().map(|name| find_point(state, name, minute_ms)).collect::<Result<Vec<_>, _>>()?;
-    if are_one_instant(state, &Vec::from_iter(points.iter().map(|(_, view)| *view))) {
-        return Ok(points);
-    }
-    let message =
-        format!("Volumes {} were not captured together at {}", abbreviate(names), format_minute(minute_ms));
-    Err(Failure::new(ErrorCode::NOT_CAPTURED_TOGETHER, message)
-        .cause("they were not in one rewind group at that time")
-        .fix("rewind each volume by itself; for the future, set the same rewind_group on all of them")
-        .into())
+    disks.iter().map(|id| state.volumes()[id].name.clone()).collect()
 }
 
 /// Returns the points of a minute, oldest first. There are several if the clock was set back and has repeated it.
@@ -93,7 +60,7 @@ fn find_reading(state: &MetaState, name: &str, minute_ms: u64, word: &str) -> Re
     let views = readings(state, find_volume(state, name)?, minute_ms);
     views.into_iter().find(|view| reading_name(minute_ms, *view) == word).ok_or_else(|| {
         Failure::new(ErrorCode::NO_REWIND_POINT, format!("Volume {name} has no state {word}"))
-            .fix(format!("choose a minute or a snapshot from: blockctl volume show {name}"))
+            .fix(format!("choose a minute or a snapshot from: blockctl timeline {name}"))
             .into()
     })
 }
@@ -111,7 +78,7 @@ fn ambiguous(name: &str, minute_ms: u64, views: &[View]) -> AdminRefusal {
         .into()
 }
 
-fn find_point(state: &MetaState, name: &str, minute_ms: u64) -> Result<(VolumeId, View), AdminRefusal> {
+fn find_point(state: &MetaState, name: &str, minute_ms: u64) -> Result<View, AdminRefusal> {
     let volume = find_volume(state, name)?;
     if !minute_ms.is_multiple_of(MINUTE) {
         let message = format!("Volume {name} has no state of {}", format_date(minute_ms));
@@ -119,7 +86,7 @@ fn find_point(state: &MetaState, name: &str, minute_ms: u64) -> Result<(VolumeId
     }
     match &readings(state, volume, minute_ms)[..] {
         [] => {}
-        [view] => return Ok((volume, *view)),
+        [view] => return Ok(*view),
         views => return Err(ambiguous(name, minute_ms, views)),
     }
     let before = history(state, volume).map(|(_, point)| point.last_ms).filter(|ms| *ms < minute_ms).max();
@@ -128,12 +95,12 @@ fn find_point(state: &MetaState, name: &str, minute_ms: u64) -> Result<(VolumeId
         (Some(before), Some(after)) => format!("its history has a gap between {before} and {after}"),
         (Some(before), None) => format!("its history ends at {before}"),
         (None, Some(after)) => format!("its history begins at {after}"),
-        (None, None) if rewind_window_ms(state, volume) == 0 => "its property rewind is not set".into(),
+        (None, None) if rewind_window_ms(state, volume) == 0 => "no plan gives it a rewind history".into(),
         (None, None) => "its history is empty".into(),
     };
     let message = format!("Volume {name} has no state of {}", format_minute(minute_ms));
     Err(Failure::new(ErrorCode::NO_REWIND_POINT, message)
         .cause(cause)
-        .fix(format!("choose a minute or a snapshot from: blockctl volume show {name}"))
+        .fix(format!("choose a minute or a snapshot from: blockctl timeline {name}"))
         .into())
 }

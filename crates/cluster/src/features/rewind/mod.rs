@@ -1,10 +1,9 @@
 //! The rewind history, which has the state of a volume for every minute of a window.
 //!
 //! `recorder.rs` decides when points are recorded and dropped, and `commands.rs` is the replicated side.
-//! `features/volumes/clone/` carries out a rewind.
+//! `features/volumes/recover/` carries out a rewind.
 
 pub mod commands;
-mod guards;
 mod idle;
 mod lookup;
 mod recorder;
@@ -13,12 +12,9 @@ mod status;
 mod tests;
 
 pub(crate) use commands::drop_points;
-pub use commands::{
-    are_one_instant, droppable_history, history, last_minute, rewind_group, rewind_window_ms,
-};
-pub(crate) use guards::check_window;
-pub(crate) use lookup::{find_points, find_source, histories_on, with_their_groups};
-pub(crate) use status::history_view;
+pub use commands::{are_one_instant, droppable_history, history, last_minute, rewind_window_ms};
+pub(crate) use lookup::{find_source, histories_on};
+pub(crate) use status::{history_view, interruption_of};
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::answer::Response;

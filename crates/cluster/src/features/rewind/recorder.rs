@@ -13,7 +13,7 @@
 //! - Recording never takes a volume from a guest.
 
 use super::commands::{
-    POINTS_PER_COMMAND, SEALED_WITHIN_MS, droppable_history, last_minute, rewind_group, rewind_window_ms,
+    POINTS_PER_COMMAND, SEALED_WITHIN_MS, droppable_history, last_minute, rewind_window_ms,
 };
 use super::idle::{IdlePoll, Verdict};
 use super::{Leader, View};
@@ -21,7 +21,7 @@ use crate::core::branches::seal::commands::GROUP_MAX;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::core::schedules::action::{Action, Run, Slot, WHOLE_CLUSTER};
-use crate::features::snapshots;
+use crate::features::{plans, snapshots};
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{HistoryDrop, HistoryExtend, HistoryRecord, IdleGroup, RecordHistory, ViewId};
@@ -57,7 +57,7 @@ impl Action for RecordHistory {
     const NEEDS_TRUSTED_CLOCK: bool = false;
 
     fn run(&self, leader: &mut Leader, cx: &mut Context, slot: &Slot) -> Run {
-        // The seals are left to `maintain`, so that the policies of this minute get theirs first.
+        // The seals are left to `maintain`, so that the scheduled snapshots of this minute get theirs first.
         leader.recorder.plan_minute(cx, slot.slot_ms);
         Run::Done
     }
@@ -150,7 +150,7 @@ impl Recorder {
                 last_minute(state, volume).is_some_and(|last| last.abs_diff(minute_ms) <= MINUTE);
             let missed = if is_current { 0 } else { known.get(&volume).unwrap_or(&0) + 1 };
             self.missed.insert(volume, missed);
-            groups.entry(rewind_group(state, volume).ok_or(volume)).or_default().push(volume);
+            groups.entry(plans::guest_of(state, volume)).or_default().push(volume);
         }
         cx.core.proposed_with.retain(|volume, _| self.missed.contains_key(volume));
         let groups = groups.values().flat_map(|members| members.chunks(GROUP_MAX));
@@ -272,5 +272,5 @@ fn lifetime_ms(state: &MetaState, volume: VolumeId) -> u64 {
     let has_job = |branch| state.running_job(branch).is_some() && !state.is_consolidating(branch);
     let is_held_by_daemon = state.hold(volume).is_some_and(|hold| hold.kind() != HoldKind::Importing);
     let is_in_the_way = is_held_by_daemon && state.branches_of(volume).any(has_job);
-    if is_in_the_way { 0 } else { rewind_window_ms(state, volume) }
+    if is_in_the_way { 0 } else { plans::history_lifetime_ms(state, volume) }
 }

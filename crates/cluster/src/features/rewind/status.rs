@@ -20,7 +20,6 @@ const MISSED_MAX: u32 = 10;
 /// The list of members is not filtered for the caller.
 pub(crate) fn history_view(view: &View, volume: VolumeId) -> Option<v1::RewindHistory> {
     let state = view.state;
-    let recorder = &view.features.rewind.recorder;
     let mut ranges = Vec::new();
     let mut damaged = Vec::new();
     for (key, point) in history(state, volume) {
@@ -34,13 +33,18 @@ pub(crate) fn history_view(view: &View, volume: VolumeId) -> Option<v1::RewindHi
         return None;
     }
     let members = group_members(state, volume);
-    let problem = if state.hold(volume).is_some() || recorder.missed_minutes(state, volume) > 1 {
-        history_obstacle(view.core, state, volume)
-            .unwrap_or_else(|| "the volume or its group could not be flushed in time".into())
-    } else {
-        String::new()
-    };
+    let problem = interruption_of(view, volume).unwrap_or_default();
     Some(v1::RewindHistory { window_ms, ranges, damaged, members, problem, used: None })
+}
+
+/// Returns why a volume outside the trash is missing its minutes, if it is.
+pub(crate) fn interruption_of(view: &View, volume: VolumeId) -> Option<String> {
+    let state = view.state;
+    if state.hold(volume).is_none() && view.features.rewind.recorder.missed_minutes(state, volume) <= 1 {
+        return None;
+    }
+    history_obstacle(view.core, state, volume)
+        .or_else(|| Some("the volume or another disk of its guest could not be flushed in time".into()))
 }
 
 fn add_minutes(ranges: &mut Vec<v1::MinuteRange>, point: &RewindPoint) {

@@ -1,6 +1,6 @@
 //! Snapshots of many volumes, guest by guest.
 //!
-//! A *batch* makes one nested `CreateSnapshots` call for each rewind group. The calls overlap, so a guest that is stuck
+//! A *batch* makes one nested `CreateSnapshots` call for each guest. The calls overlap, so a guest that is stuck
 //! does not delay the others. The batch continues if its client disconnects, and a retry joins it.
 //!
 //! Nothing here needs to survive a leader change. The retry starts the batch again, and finds the results of the
@@ -13,7 +13,7 @@ use crate::core::calls::nested::Parent;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::validate::check_name;
 use crate::core::leader::Notice;
-use crate::features::{publications, rewind};
+use crate::features::{plans, publications};
 use crate::registry::Context;
 use crate::state::MetaState;
 use proto::{RequestId, Time};
@@ -188,7 +188,7 @@ impl Batch {
     }
 }
 
-/// Divides new snapshots into those that share their name and their volume's rewind group. The groups are in the order
+/// Divides new snapshots into those that share their name and their guest. The groups are in the order
 /// of their first members.
 fn by_guest(state: &MetaState, names: &[SnapshotName]) -> Result<VecDeque<Group>> {
     let mut seen = BTreeSet::new();
@@ -199,10 +199,7 @@ fn by_guest(state: &MetaState, names: &[SnapshotName]) -> Result<VecDeque<Group>
         if !seen.insert((volume, &name.snapshot)) {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name: name.to_string() });
         }
-        let first = match rewind::rewind_group(state, volume) {
-            Some(guest) => *first_members.entry((guest, &name.snapshot)).or_insert(index),
-            None => index,
-        };
+        let first = *first_members.entry((plans::guest_of(state, volume), &name.snapshot)).or_insert(index);
         groups.entry(first).or_default().push(name.clone());
     }
     Ok(groups.into_values().collect())

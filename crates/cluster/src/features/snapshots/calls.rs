@@ -1,4 +1,4 @@
-//! The handlers of the calls in `snapshots.proto`. Those for policies and quotas are in `policy/calls.rs`.
+//! The handlers of the calls in `snapshots.proto`. That for quotas is in `policy/calls.rs`.
 
 use super::Leader;
 use super::status::{cold_snapshot_views, snapshot_view, snapshot_views};

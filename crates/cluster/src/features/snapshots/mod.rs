@@ -10,16 +10,15 @@ mod tests;
 
 pub(crate) use calls::require_erase_if_safety;
 pub(crate) use commands::{apply_snapshot_delete, check_snapshots_allow_delete};
-pub(crate) use policy::commands::{apply_policy_attach, forget_policies, max_snapshots, quota_demand};
-pub use policy::commands::{find_policy, policies, policies_of, quota};
+pub use policy::commands::quota;
+pub(crate) use policy::commands::{forget_policies, quota_demand};
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
 use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
-    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyReplace, PolicyRun, Quota, QuotaSet,
-    SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRename, TakeSnapshots,
+    PolicyRun, Quota, QuotaSet, SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRename, TakeSnapshots,
 };
 use policy::commands::{check_snapshot_bound, on_run_sealed};
 use proto::{Time, VolumeId};
@@ -46,11 +45,6 @@ impl Feature for Leader {
         registry.command::<SnapshotRename>();
         registry.command::<SnapshotProtect>();
         registry.command::<SnapshotLabel>();
-        registry.command::<PolicyCreate>();
-        registry.command::<PolicyDelete>();
-        registry.command::<PolicyAttach>();
-        registry.command::<PolicyReplace>();
-        registry.command::<PolicyDetach>();
         registry.command::<PolicyRun>();
         registry.command::<QuotaSet>();
         registry.action::<TakeSnapshots>();

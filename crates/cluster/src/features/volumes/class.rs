@@ -17,7 +17,6 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_copies;
 use crate::features::projects;
-use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{ClassChange, CopiesRaise, Phase, VolumeSet};
 use proto::compat::FeatureLevel;
@@ -44,10 +43,6 @@ impl Apply for VolumeSet {
 
     fn level(&self) -> FeatureLevel {
         projects::level_of(self.edits.iter().map(|edit| edit.property))
-    }
-
-    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
-        projects::check_window_after(view.state, self)
     }
 
     fn request_text(&self, _: &MetaState) -> Option<String> {

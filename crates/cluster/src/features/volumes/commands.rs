@@ -7,7 +7,6 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_size, check_volume_name};
 use crate::core::sessions::in_use::Part;
 use crate::features::{projects, snapshots};
-use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{LossAccept, LossAcceptAll, Phase, VolumeDelete, VolumeRename, VolumeResize};
 use proto::{BranchId, Geometry, VolumeId};
@@ -140,10 +139,6 @@ impl Apply for VolumeRename {
         state.restart_age(id);
         state.log_event(at, EventKind::VolumeRenamed { from: from.clone(), to: to.clone() });
         Ok(AdminResponse::Done)
-    }
-
-    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
-        projects::check_window_as(view.state, self.volume, &self.to)
     }
 }
 

@@ -4,11 +4,11 @@ use super::clone::commands::sealed_point;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
-use crate::features::{keys, projects, snapshots};
+use crate::features::{keys, projects};
 use crate::state::MetaState;
 use crate::stored::{ViewId, VolumeCreate};
 use proto::compat::FeatureLevel;
-use proto::{Geometry, Level, ScheduleId};
+use proto::{Geometry, Level};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::Placement;
@@ -45,7 +45,6 @@ pub(super) struct Checked {
     parent: Option<Parent>,
     geometry: Geometry,
     pub placement: Placement,
-    policy: Option<ScheduleId>,
 }
 
 impl VolumeCreate {
@@ -76,15 +75,12 @@ impl VolumeCreate {
             state.check_placement(&placement, copies)?;
         }
 
-        let policy = self.policy.as_ref().map(|name| snapshots::find_policy(state, name)).transpose()?;
-        let reserved =
-            policy.map_or(0, |policy| snapshots::max_snapshots(snapshots::policies(state)[&policy]));
-        projects::check_creation(state, self, &placement, reserved)?;
+        projects::check_creation(state, self, &placement)?;
 
         // A drive may have been retired or have changed pools since the leader made the plan.
         state.check_plan(&self.plan, geometry.chunks(), copies)?;
         state.check_plan_in(&self.plan, &placement)?;
-        Ok(Checked { parent, geometry, placement, policy })
+        Ok(Checked { parent, geometry, placement })
     }
 }
 
@@ -96,7 +92,7 @@ impl Apply for VolumeCreate {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let Checked { parent, geometry, placement, policy } = self.check(state)?;
+        let Checked { parent, geometry, placement } = self.check(state)?;
 
         let link = parent.as_ref().map(|parent| parent.level);
         let (volume, branch) = state.add_volume(at, &self.name, geometry, self.class, link, &self.plan);
@@ -118,10 +114,6 @@ impl Apply for VolumeCreate {
         }
         state.assign_creator(at, branch, &self.plan);
         projects::catalog_created(state, at, volume, self);
-        if let Some(policy) = policy {
-            snapshots::apply_policy_attach(state, at, policy, volume)
-                .expect("a new volume has no quota of its own");
-        }
         Ok(AdminResponse::of(&v1::VolumeCreated { id: volume.0 }))
     }
 

@@ -1,16 +1,17 @@
 //! Tells the administrator which data a volume has lost, and the best way back. `core/recovery/damage` finds the losses.
 
-use super::recover::points;
-use crate::features::rewind::history_view;
+use super::recover::timeline;
 use crate::registry::View;
 use crate::state::MetaState;
 use errors::health_codes;
 use proto::control::damage::BadRun;
 use proto::limits::BLOCK;
 use proto::names::project_of;
-use proto::text::{abbreviate, count, format_date, format_minute, format_size, list, text_if};
+use proto::text::{abbreviate, count, format_date, format_size, list, text_if};
 use proto::{BranchId, VolumeId};
-use schema::v1::{Health, HealthCheck, LostData, LostRange, ProblemSubject, Relative, SnapshotPurpose};
+use schema::v1::{
+    Health, HealthCheck, LostData, LostRange, PointKind, ProblemSubject, Relative, SnapshotPurpose,
+};
 use std::collections::BTreeSet;
 
 /// The number of ranges that a sentence names.
@@ -85,7 +86,7 @@ fn snapshot_advice(state: &MetaState, id: VolumeId) -> Option<String> {
 
 /// Returns the end of the advice for a volume without a recent intact state.
 pub(super) fn other_options(name: &str) -> String {
-    format!("; for other options, run: blockctl volume recover {name}")
+    format!("; for other options, run: blockctl timeline {name}")
 }
 
 /// Converts the selected runs and regions to byte ranges, and joins those that touch. The regions come first.
@@ -124,35 +125,22 @@ pub(super) fn abbreviate_ranges(ranges: &[LostRange]) -> String {
 
 /// Names the newest minute, snapshot or backup without known damage, which costs the fewest later writes.
 fn way_back(view: &View, id: VolumeId) -> String {
-    let state = view.state;
-    let name = &state.volumes()[&id].name;
-    let point = points::newest(view, name);
-    let intact = state.history(id).filter(|(key, _)| !state.is_view_damaged(*key));
-    let minute_ms = intact.map(|(_, minute)| minute.last_ms).max();
-    let minute_ms = minute_ms.filter(|ms| point.as_ref().is_none_or(|point| point.taken_ms < *ms));
-    let (source, command) = match (minute_ms.map(format_minute), point) {
-        (Some(minute), _) => {
-            let has_group = history_view(view, id).is_some_and(|history| history.members.len() > 1);
-            let group = text_if(has_group, " --group");
-            (
-                "its newest intact minute".to_owned(),
-                format!("blockctl volume rewind {name}{group} --to {minute}"),
-            )
-        }
-        (None, Some(point)) => {
-            // The reader may be a project's member, who does not see the repositories.
-            let from = if point.repository.is_some() { "latest-backup" } else { point.name.as_str() };
-            let source = format!("its {} of {}", point.kind(), format_date(point.taken_ms));
-            (source, format!("blockctl volume recover {name} --from {from}"))
-        }
-        (None, None) => {
-            return format!(
-                "rewrite or discard the affected files in the guest, because no recent snapshot, minute or backup is \
-                 intact{}",
-                other_options(name)
-            );
-        }
+    let Some((name, point)) = timeline::newest(view, id) else {
+        let name = &view.state.volumes()[&id].name;
+        return format!(
+            "rewrite or discard the affected files in the guest, because no recent snapshot, minute or backup is \
+             intact{}",
+            other_options(name)
+        );
     };
+    let date = format_date(point.taken_ms);
+    let (source, word) = match point.kind() {
+        PointKind::Minute => ("its newest intact minute".to_owned(), point.id.as_str()),
+        // The reader may be a project's member, who does not see the repositories.
+        PointKind::Backup => (format!("its backup of {date}"), "latest-backup"),
+        _ => (format!("its snapshot of {date}"), point.id.as_str()),
+    };
+    let command = format!("blockctl restore {name} {word}");
     format!(
         "rewrite the affected files, or stop the guest and return to {source}, which undoes later writes: {command}"
     )

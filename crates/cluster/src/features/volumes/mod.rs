@@ -21,6 +21,7 @@ pub use class::inherited_copies;
 pub use clone::commands::check_rollback;
 pub(crate) use clone::commands::{apply_rollback, check_rollback_plan, check_safety};
 pub use commands::check_delete;
+pub(crate) use recover::{absent_guests, is_replaced, records_in_use};
 pub(crate) use trash::commands::move_to_trash;
 pub use trash::commands::{evictable_trash, gives_way, trash_views};
 
@@ -29,17 +30,21 @@ use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::stored;
 use clone::CloneTracker;
 use eviction::Shortages;
-use proto::Time;
 use proto::control::MetaResponse;
+use proto::{Time, VolumeId};
 use recover::Recoveries;
+use schema::table::Table;
 use schema::v1;
 use space::SpaceMeasurements;
 use space::surplus::Surpluses;
 use trash::TrashTimer;
 
 schema::tables! {
-    /// This feature has no tables of its own.
-    pub(crate) struct Tables in "volumes" {}
+    /// This feature's part of the replicated state.
+    pub(crate) struct Tables in "volumes" {
+        replaced: Table<VolumeId, stored::ReplacedDisk>,
+        identities: Table<VolumeId, stored::DiskIdentity>,
+    }
 }
 
 /// This feature's part of the leader.
@@ -76,7 +81,6 @@ impl Feature for Leader {
         registry.command::<stored::TrashEvict>();
         calls::register(registry);
         clone::calls::register(registry);
-        clone::minute::register(registry);
         trash::calls::register(registry);
         recover::register(registry);
     }

@@ -1,7 +1,7 @@
 //! Reads the settings of a volume from a request, and checks that the caller may choose them.
 
 use crate::core::calls::call::{Call, Result};
-use crate::features::{projects, rewind};
+use crate::features::projects;
 use crate::state::MetaState;
 use crate::stored::{Class, ClassChange, VolumeSet};
 use proto::VolumeId;
@@ -130,9 +130,6 @@ impl Update {
             && !self.sets_only_limits()
         {
             return Err(scope.forbid("set anything but iops, throughput and burst of its own volumes"));
-        }
-        if projects::sets_window(edits) && rewind::rewind_window_ms(state, volume) > 0 {
-            call.require_fresh_login()?;
         }
         Ok(())
     }

@@ -11,8 +11,7 @@ use crate::core::recovery::status::frozen_faults;
 use crate::core::sessions::in_use::Part;
 use crate::core::sessions::status::session_view;
 use crate::features::publications::status::publication;
-use crate::features::snapshots::policy::policy_names;
-use crate::features::{access, backups, keys, projects, publications, rewind, snapshots};
+use crate::features::{access, backups, keys, plans, projects, publications, rewind, snapshots};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Branch, Phase};
@@ -124,7 +123,8 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         shares: crate::features::hosts::slices::shares(state, volume.branch),
         snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
         parent: row.parent_link().map(|link| state.parent_view(link)),
-        policies: policy_names(state, id),
+        plan: plans::plan_of(state, id).map(|plan| plan.name.clone()).unwrap_or_default(),
+        guest: plans::guest_name(state, id),
         snapshot_quota: snapshots::quota(state, id).map(|quota| quota.max),
         quota_manual_only: snapshots::quota(state, id).is_some_and(|quota| quota.manual_only),
         grants: access::grants_for(state, id)
@@ -254,9 +254,7 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         hold: hold(state, id),
         pool: state.placement(id).pool,
         in_use: state.check_unused(id, Part::Contents).is_err(),
-        rewind_group: rewind::rewind_group(state, id).map_or_else(String::new, |(project, owner, name)| {
-            [project.unwrap_or_default(), owner.unwrap_or_default(), name].join("/")
-        }),
+        guest: plans::guest_name(state, id),
         usage: Some(v1::VolumeUse {
             created_ms: volume.created_ms,
             last_used_ms: activity.last_used_ms,

@@ -34,7 +34,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (READERS, "Metad DescribeStorage ListVolumes"),
     (
         VIEWERS,
-        "Status GetConfig ListNodes ShowNode ListTrash ListPolicies ListJobs ListProjects ListClasses ListPools",
+        "Status GetConfig ListNodes ShowNode ListTrash ListPlans ListJobs ListProjects ListClasses ListPools",
     ),
     (CLUSTER_VIEWERS, "ListEvents Sample ListMetads ListVersions CheckStop ListDrives ShowDrive ListOrphans"),
     (CLUSTER_VIEWERS, "ListKeys WatchEvents WatchSamples"),
@@ -44,21 +44,23 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (CREATORS, "ReportHost"),
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
     ("root metad", "ReadBackupState ListBackupRows CommitBackupRows SubmitWork DeleteByRule"),
-    (VIEWERS, "ListBackups ShowCoverage"),
+    ("root metad", "ReportGuest ReadGuestRecord"),
+    (VIEWERS, "ListBackups ShowCoverage ListGuests"),
     (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
-    (CLUSTER_VIEWERS, "ListBackupPolicies ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
+    (CLUSTER_VIEWERS, "ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
     (CLUSTER_VIEWERS, "PlanLifecycle ShowCache"),
     (ADMINS, "SetAlertTarget ListAlertTargets TestAlertTarget RemoveAlertTarget"),
     (ADMINS, "SaveKit ConfirmKit CompareKit OpenKit"),
     (ADMINS, "ShowRepositoryAccess AddRepository SetRepository RemoveRepository ScanRepository"),
-    (ADMINS, "StartDrill VerifyBackups PruneBackups DeleteBackups SetBackupPolicy"),
-    (ADMINS, "DeleteBackupPolicy RunBackupPolicy AddStandbys SyncStandbys PromoteStandbys"),
+    (ADMINS, "StartDrill VerifyBackups PruneBackups DeleteBackups"),
+    (ADMINS, "PreviewPlan SetPlan DeletePlan RunPlan ListHostSettings"),
+    (ADMINS, "AddStandbys SyncStandbys PromoteStandbys"),
     (ADMINS, "RemoveStandbys SetTier UnsetTier MoveToTier SetLifecycleRule"),
     (ADMINS, "EnableLifecycleRule DeleteLifecycleRule RunLifecycle SetCache ClearCache"),
-    (ADMINS, "ShowReview ResumeCluster ReleaseFromBackups"),
+    (ADMINS, "ShowReview ResumeCluster"),
     // A job that does not exist is in no project. The end-to-end test has one that does.
     (CLUSTER_VIEWERS, "ShowJob WatchJob"),
-    (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
+    (CLUSTER_OPERATORS, "CancelJob"),
     (ADMINS, "SetConfig Examine ListAudit DeleteProject SetClass DeleteClass AcceptAllLosses"),
     (
         ADMINS,
@@ -126,7 +128,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         ListSnapshots READERS ListSnapshotsRequest { volume: volume }
         ShowSnapshot READERS ShowSnapshotRequest { name: of(volume) }
         MeasureVolume VIEWERS MeasureVolumeRequest { name: volume, request_id: id }
-        ListRestorePoints VIEWERS ListRestorePointsRequest { name: volume }
+        ShowTimeline VIEWERS ShowTimelineRequest { name: volume }
         GetProperties VIEWERS GetPropertiesRequest { name: volume }
         CreateVolume CREATORS CreateVolumeRequest { name: volume }
         CloneVolume CREATORS CloneVolumeRequest { source: volume, name: "lab/w", request_id: id }
@@ -153,18 +155,13 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         DeleteVolume OPERATORS DeleteVolumeRequest { name: volume }
         RestoreVolume OPERATORS RestoreVolumeRequest { name: volume }
         RestoreVolume OPERATORS RestoreVolumeRequest { name: "lab/w", to: volume }
-        RewindVolumes OPERATORS RewindVolumesRequest { names: ["lab/w", volume].map(String::from), request_id: id }
-        RewindVolumes OPERATORS RewindVolumesRequest { names: [volume.to_owned()], check_only: true }
-        CloneMinute OPERATORS CloneMinuteRequest { names: [volume.to_owned()], pattern: "{}2", request_id: id }
         RollbackVolume OPERATORS RollbackVolumeRequest { name: of(volume), request_id: id }
-        RecoverVolume OPERATORS RecoverVolumeRequest { name: volume }
+        RestoreGuest OPERATORS RestoreGuestRequest { name: volume, point: "@s" }
         FlattenVolume OPERATORS FlattenVolumeRequest { name: volume }
         VerifyVolume OPERATORS VerifyVolumeRequest { name: volume, request_id: id }
         MigrateVolume OPERATORS MigrateVolumeRequest { name: volume }
         ReconnectVolume OPERATORS ReconnectVolumeRequest { name: volume }
         MoveVolume OPERATORS MoveVolumeRequest { name: volume }
-        AttachPolicy OPERATORS AttachPolicyRequest { volume: volume }
-        AttachPolicy OPERATORS AttachPolicyRequest { volume: volume, detach: true }
         RenameSnapshot OPERATORS RenameSnapshotRequest { name: of(volume) }
         DeleteSnapshot OPERATORS DeleteSnapshotRequest { name: of(volume) }
         DeleteSnapshot ADMINS DeleteSnapshotRequest { name: of(volume), as_holder: true }

@@ -3,13 +3,14 @@
 //! A volume's entry has only the values that a new volume would not get from its class, its project or the defaults
 //! as they are now. Those may have changed since the volume was created.
 
-use super::file::{File, Keep, Policy, Pool, Properties, SCHEMA, Text, Volume, size_text};
+use super::file::{File, Pool, Properties, SCHEMA, Text, Volume, size_text};
+use super::protection::PlanEntry;
 use super::state::{DEFAULT_POOL, State, Values, VolumeState, location_of, pool_of};
 use super::volumes::is_encrypting;
 use api::v1;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, min_in_sync_default};
 use proto::names::project_of;
-use proto::text::{drive_id, format_ms, parse_date};
+use proto::text::{drive_id, parse_date};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -21,7 +22,7 @@ pub fn export(state: &State, now_ms: u64) -> File {
     File {
         schema: Some(Text::new(SCHEMA)),
         pools: pools.map(|name| (Text::new(name), pool(state, name))).collect(),
-        policies: state.policies.iter().map(|(name, old)| (Text::new(name), policy(old))).collect(),
+        plans: state.plans.iter().map(|(name, old)| (Text::new(name), PlanEntry::of(old.clone()))).collect(),
         classes: classes.map(definition).collect(),
         projects: state.projects.iter().map(definition).collect(),
         volumes: volumes.collect(),
@@ -42,15 +43,6 @@ fn pool(state: &State, name: &str) -> Pool {
     Pool { drives }
 }
 
-fn policy(policy: &v1::Policy) -> Policy {
-    let v1::Retention { last, hourly, daily, weekly, monthly, yearly } = policy.retention.unwrap_or_default();
-    Policy {
-        schedules: policy.schedules.clone(),
-        jitter: (policy.jitter_ms > 0).then(|| Text::new(format_ms(policy.jitter_ms))),
-        keep: Keep { last, hourly, daily, weekly, monthly, yearly },
-    }
-}
-
 fn definition((name, values): (&String, &Values)) -> (Text, Properties) {
     let pairs = values.iter().map(|(key, value)| (Text::new(key), Text::new(value)));
     (Text::new(name), Properties(pairs.collect()))
@@ -69,14 +61,12 @@ fn volume(state: &State, old: &VolumeState, now_ms: u64) -> Volume {
         "" => inherited(state, info, "class").map(|_| "none"),
         class => Some(class),
     };
-    let lists_policies = !info.policies.is_empty() || inherited(state, info, "snapshot_policy").is_some();
     let flag = |key, is_on: bool| (is_on || old.own(key).is_some()).then_some(is_on);
     Volume {
         size: Text::new(size_text(info.size)),
         class: class.map(Text::new),
         properties: Some(properties(state, old, now_ms)).filter(|properties| !properties.0.is_empty()),
         labels: (!info.labels.is_empty()).then(|| info.labels.clone().into_iter().collect()),
-        policies: lists_policies.then(|| info.policies.iter().map(Text::new).collect()),
         chunk_size: (info.chunk_bytes != 1 << CHUNK_SHIFT_DEFAULT || old.own("chunk_size").is_some())
             .then(|| Text::new(size_text(info.chunk_bytes))),
         write_through: flag("write_through", info.write_through),

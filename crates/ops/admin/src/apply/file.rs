@@ -1,5 +1,6 @@
 //! The configuration file. `apply` reads these types and `config export` writes them.
 
+use super::protection::PlanEntry;
 use super::sections::{Cache, Lifecycle, Storage};
 use errors::{ErrorCode, Failure};
 use proto::text::parse_size;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_saphyr::{SnippetMode, Spanned, UserMessageFormatter};
 use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 
@@ -185,11 +186,11 @@ pub struct File {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pools: BTreeMap<Text, Pool>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub policies: BTreeMap<Text, Policy>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub classes: BTreeMap<Text, Properties>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub projects: BTreeMap<Text, Properties>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub plans: BTreeMap<Text, PlanEntry>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<Text, Volume>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -207,37 +208,6 @@ pub struct Pool {
     pub drives: Vec<Text>,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Policy {
-    pub schedules: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub jitter: Option<Text>,
-    pub keep: Keep,
-}
-
-/// The retention rules of a policy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Keep {
-    #[serde(skip_serializing_if = "is_zero")]
-    pub last: u32,
-    #[serde(skip_serializing_if = "is_zero")]
-    pub hourly: u32,
-    #[serde(skip_serializing_if = "is_zero")]
-    pub daily: u32,
-    #[serde(skip_serializing_if = "is_zero")]
-    pub weekly: u32,
-    #[serde(skip_serializing_if = "is_zero")]
-    pub monthly: u32,
-    #[serde(skip_serializing_if = "is_zero")]
-    pub yearly: u32,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
-}
-
 /// A volume. A field that is `None` leaves that aspect of an existing volume alone.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -249,8 +219,6 @@ pub struct Volume {
     pub properties: Option<Properties>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub labels: Option<BTreeMap<String, String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policies: Option<BTreeSet<Text>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chunk_size: Option<Text>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -275,12 +243,8 @@ impl Volume {
 
     fn check(&self) -> Result<(), Problem> {
         self.properties.iter().try_for_each(Properties::check)?;
-        for (key, field) in [("class", "class"), ("snapshot_policy", "policies")] {
-            if let Some(value) = self.property(key) {
-                return Err(
-                    value.invalid(format!("instead of the property {key}, use the volume's field {field}"))
-                );
-            }
+        if let Some(value) = self.property("class") {
+            return Err(value.invalid("instead of the property class, use the volume's field class"));
         }
         // With a minimum alone, metad would ignore the copies of the class or project.
         match self.property("min_in_sync") {

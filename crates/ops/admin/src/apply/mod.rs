@@ -2,11 +2,12 @@
 //!
 //! `apply` parses the `file`, fetches the `state`, and computes a [`Plan`]. It then sends the
 //! plan twice: as a dry run, so that a mistake in the last entry changes nothing, and for real. No step deletes or
-//! shrinks anything, and nothing is stored between runs, so a run that fails midway can simply be repeated.
+//! shrinks an object, and nothing is stored between runs, so a run that fails midway can simply be repeated.
 
 mod export;
 mod file;
 mod plan;
+mod protection;
 mod sections;
 mod state;
 mod volumes;
@@ -92,7 +93,7 @@ impl<'a> Plan<'a> {
     pub async fn check(control: &'a Control, input: &Input<'a>, allow_moves: bool) -> Result<Plan<'a>> {
         let Input { source, file } = input;
         let state = State::fetch(control, Some(file)).await?;
-        let steps = plan::plan(file, &state).map_err(|problem| problem.in_file(source))?;
+        let mut steps = plan::plan(file, &state).map_err(|problem| problem.in_file(source))?;
         if let Some(step) = steps.iter().find(|step| step.consent == Consent::Move && !allow_moves) {
             let message = format!("{} {} needs a move", step.kind, step.name);
             let error = Failure::new(ErrorCode::APPLY_MOVES_DATA, message)
@@ -102,9 +103,9 @@ impl<'a> Plan<'a> {
         }
         let mut report = v1::ConfigChanges::default();
         let run = dry_run_id();
-        for (index, step) in steps.iter().enumerate() {
-            let checked = match send(control, Some(run), &step.request).await {
-                Ok(_) => true,
+        for (index, step) in steps.iter_mut().enumerate() {
+            let checked = match check_step(control, run, step).await {
+                Ok(()) => true,
                 Err(error) if step.is_dependent && may_pass_later(&error, index) => false,
                 Err(error) => return Err(step.locate(error).in_file(source)),
             };
@@ -163,6 +164,19 @@ fn may_pass_later(error: &Failure, index: usize) -> bool {
     }
 }
 
+/// Sends one step as a part of the dry run `run`, and adds the points that it would delete to its details.
+async fn check_step(control: &Control, run: u128, step: &mut Step) -> Result<()> {
+    if let Request::Plan { spec, .. } = &step.request {
+        let losses = preview_plan(control, spec).await?.losses;
+        protection::announce(step, losses);
+    }
+    send(control, Some(run), &step.request).await.map(drop)
+}
+
+async fn preview_plan(control: &Control, spec: &v1::PlanSpec) -> Result<v1::PlanPreview> {
+    Ok(control.call(v1::PreviewPlanRequest { spec: Some(spec.clone()) }, Rpc::preview_plan).await?)
+}
+
 /// Sends one step, as a part of the dry run `run` if that is given. Returns the ID of the job that it has started.
 async fn send(control: &Control, run: Option<u128>, request: &Request) -> Result<Option<u64>> {
     macro_rules! send {
@@ -178,14 +192,23 @@ async fn send(control: &Control, run: Option<u128>, request: &Request) -> Result
         Request::Move(request) => return Ok(job(send!(request, move_volume))),
         Request::Create(request) => send!(request, create_volume).and(Some(&request.name)),
         Request::Grow(request) => send!(request, resize_volume).and(Some(&request.name)),
-        Request::Policy(request) => send!(request, create_policy).and(None),
+        Request::Plan { spec, losses } => {
+            let mut request = v1::SetPlanRequest { spec: Some(spec.clone()), ..Default::default() };
+            // An earlier step can outdate a confirmation. Without one, the cluster refuses and lists the losses.
+            if !losses.is_empty() {
+                let preview = preview_plan(control, spec).await?;
+                if preview.losses.iter().all(|loss| protection::is_announced(loss, losses)) {
+                    request.confirmation = preview.confirmation;
+                }
+            }
+            send!(request, set_plan).and(None)
+        }
         Request::Class(request) => send!(request, set_class).and(None),
         Request::Project(request) => send!(request, set_project).and(None),
         Request::Set(request) => send!(request, set_volume).and(None),
         Request::Tier(request) => send!(request, set_tier).and(None),
         Request::Rule(request) => send!(request, set_lifecycle_rule).and(None),
         Request::Cache(request) => send!(request, set_cache).and(None),
-        Request::Attach(request) => send!(request, attach_policy).and(None),
     };
     if let Some(volume) = placed {
         control.wait_for(volume, v1::WaitFor::Ready, client::READY_TIMEOUT).await?;

@@ -1,11 +1,10 @@
 //! Computes the requests that make the cluster agree with the file. This is a pure function of the two.
 
-use super::file::{File, Keep, Policy, Pool, Problem, Properties, Text, is_same_value};
+use super::file::{File, Pool, Problem, Properties, Text, is_same_value};
 use super::state::{State, Values, is_named, location_of, pool_of};
-use crate::values;
 use api::v1::{self, ConfigKind as Kind};
 use errors::{ErrorCode, Failure};
-use proto::text::{count, parse_duration};
+use proto::text::count;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -14,14 +13,17 @@ use std::sync::Arc;
 #[derive(Clone, PartialEq, Debug)]
 pub enum Request {
     Assign(v1::AssignDrivesRequest),
-    Policy(v1::CreatePolicyRequest),
+    /// `losses` has the points whose deletion the step announces.
+    Plan {
+        spec: v1::PlanSpec,
+        losses: Vec<v1::PlanLoss>,
+    },
     Class(v1::SetDefinitionRequest),
     Project(v1::SetDefinitionRequest),
     Create(v1::CreateVolumeRequest),
     Set(v1::SetVolumeRequest),
     Move(v1::MoveVolumeRequest),
     Grow(v1::ResizeVolumeRequest),
-    Attach(v1::AttachPolicyRequest),
     Tier(v1::SetTierRequest),
     Rule(v1::SetLifecycleRuleRequest),
     Cache(v1::SetCacheRequest),
@@ -33,7 +35,7 @@ pub enum Consent {
     None,
     /// It copies data between drives.
     Move,
-    /// It lowers the redundancy of a volume, stops its scheduled snapshots, makes it expire, or lifts a
+    /// It lowers the redundancy of a volume, makes it expire, ends a part of its plan, deletes points, or lifts a
     /// requirement of encryption.
     Confirmation,
 }
@@ -117,13 +119,13 @@ pub fn plan(file: &File, state: &State) -> Result<Vec<Step>, Problem> {
     let mut planner = Planner { file, state, steps: Vec::new(), changed: BTreeSet::new() };
     let mut assigned = BTreeMap::new();
     file.pools.iter().try_for_each(|(name, pool)| planner.pool(name, pool, &mut assigned))?;
-    file.policies.iter().try_for_each(|(name, policy)| planner.policy(name, policy))?;
     for (name, class) in &file.classes {
         planner.definition(Kind::Class, name, class, state.classes.get(&**name), Request::Class)?;
     }
     for (name, project) in &file.projects {
         planner.definition(Kind::Project, name, project, state.projects.get(&**name), Request::Project)?;
     }
+    super::protection::plan(&mut planner, file)?;
     file.volumes.iter().try_for_each(|(name, volume)| planner.volume(name, volume))?;
     super::sections::plan(&mut planner, file)?;
     Ok(planner.steps)
@@ -156,7 +158,6 @@ impl Planner<'_> {
         let state = self.state;
         let exists = match kind {
             Kind::Pool => file.pools.contains_key(name) || state.pools.contains(name),
-            Kind::Policy => file.policies.contains_key(name) || state.policies.contains_key(name),
             Kind::Class => file.classes.contains_key(name) || state.classes.contains_key(name),
             _ => file.projects.contains_key(name) || state.projects.contains_key(name),
         };
@@ -171,7 +172,7 @@ impl Planner<'_> {
     /// Calls [`Planner::refer`] for each object that the properties name.
     pub fn refer_all(&self, properties: &Properties) -> Result<bool, Problem> {
         let mut has_changed = false;
-        for (key, kind) in [("pool", Kind::Pool), ("snapshot_policy", Kind::Policy), ("class", Kind::Class)] {
+        for (key, kind) in [("pool", Kind::Pool), ("class", Kind::Class)] {
             if let Some(name) = properties.get(key).filter(|name| ***name != *"none") {
                 has_changed |= self.refer(kind, name, name.line)?;
             }
@@ -202,37 +203,6 @@ impl Planner<'_> {
             v1::AssignDrivesRequest { pool: name.to_string(), drives, create: is_new, ..Default::default() };
         let consent = if replicas > 0 { Consent::Move } else { Consent::None };
         self.push(Step { is_new, consent, ..Step::new(Kind::Pool, name, details, Request::Assign(request)) });
-        Ok(())
-    }
-
-    fn policy(&mut self, name: &Text, policy: &Policy) -> Result<(), Problem> {
-        let parse = |text: &Text| values::parse_jitter(text).map_err(|error| text.invalid(error));
-        let jitter_ms = policy.jitter.as_ref().map(parse).transpose()?.map_or(0, values::millis);
-        let Keep { last, hourly, daily, weekly, monthly, yearly } = policy.keep;
-        let retention = Some(v1::Retention { last, hourly, daily, weekly, monthly, yearly });
-        if let Some(old) = self.state.policies.get(&**name) {
-            let set = |all: &[String]| BTreeSet::from_iter(all.iter().map(|one| one.trim().to_owned()));
-            if (set(&old.schedules), old.jitter_ms, old.retention)
-                == (set(&policy.schedules), jitter_ms, retention)
-            {
-                return Ok(());
-            }
-            let message = format!("policy {name} differs from the file, and a policy cannot be changed");
-            let fix = format!(
-                "give the new policy another name, or copy the values of `blockctl snapshot policy show {name}`"
-            );
-            return Err(unchangeable(name.line, message, fix));
-        }
-        let schedules = policy.schedules.clone();
-        let details = schedules.iter().map(|schedule| format!("schedule \"{schedule}\"")).collect();
-        let request = v1::CreatePolicyRequest {
-            name: name.to_string(),
-            schedules,
-            jitter_ms,
-            retention,
-            ..Default::default()
-        };
-        self.push(Step { is_new: true, ..Step::new(Kind::Policy, name, details, Request::Policy(request)) });
         Ok(())
     }
 
@@ -268,23 +238,12 @@ impl Planner<'_> {
         });
         let lifts_requirement =
             old_value("encryption") == Some("required") && changed.iter().any(|key| *key == "encryption");
-        // The first value of a class overrides the windows that its volumes have from their projects.
-        let has_volumes =
-            kind == Kind::Class && self.state.volumes.values().any(|volume| volume.info.class == **name);
-        let window = new.get("rewind").map_or("none", String::as_str);
-        let drops_history = changed.iter().any(|key| *key == "rewind")
-            && old_value("rewind").map_or(has_volumes, |old| is_shorter(window, old));
-        let consent = if lifts_requirement || drops_history { Consent::Confirmation } else { Consent::None };
+        let consent = if lifts_requirement { Consent::Confirmation } else { Consent::None };
         let keys = properties.0.keys().cloned().collect();
         let step = Step::new(kind, name, details, request);
         self.push(Step { is_new: old.is_none(), keys, consent, is_dependent, ..step });
         Ok(())
     }
-}
-
-/// Compares two values of `rewind`. `inherit` counts as no history, because the same file may change what is inherited.
-pub fn is_shorter(new: &str, old: &str) -> bool {
-    parse_duration(new).unwrap_or_default() < parse_duration(old).unwrap_or_default()
 }
 
 fn find_drive<'a>(state: &'a State, reference: &Text) -> Result<&'a v1::Drive, Problem> {

@@ -100,7 +100,7 @@ section!(Storage {
     iops => inherited!("iops: 3000"),
     throughput => inherited!("throughput: 125MB/s"),
     encryption => inherited!("encryption: required"),
-    snapshot_policy => inherited!("snapshot_policy: POLICY"),
+    snapshot_policy => "schedule snapshots in the top-level section `plans`",
     replication => inherited!("copies: 3, failure_domain: zone"),
     backend => "add disks, partitions, logical volumes or files with `blockctl drive add`",
     io_profile => "the data path has no tuning for a mix of reads and writes; remove the key",

@@ -26,7 +26,7 @@ pub struct State {
     /// The pools that have a hard disk.
     pub slow_pools: BTreeSet<String>,
     pub drives: Vec<v1::Drive>,
-    pub policies: BTreeMap<String, v1::Policy>,
+    pub plans: BTreeMap<String, v1::PlanSpec>,
     pub classes: BTreeMap<String, Values>,
     /// The preset classes that have not been changed.
     pub presets: BTreeSet<String>,
@@ -95,12 +95,16 @@ impl State {
         let all = v1::ListDefinitionsRequest {};
         let classes = control.call(all, Rpc::list_classes).await?.definitions;
         let pools = control.call(v1::ListPoolsRequest {}, Rpc::list_pools).await?.pools;
-        let policies = control.call(v1::ListPoliciesRequest::default(), Rpc::list_policies).await?.policies;
+        let plans = control.call(v1::ListRequest {}, Rpc::list_plans).await?.plans;
         let slow = pools.iter().filter(|pool| pool.media().any(|media| media == v1::Media::Hdd));
         let mut state = State {
             slow_pools: slow.map(|pool| pool.name.clone()).collect(),
             pools: pools.into_iter().map(|pool| pool.name).collect(),
-            policies: policies.into_iter().map(|policy| (policy.name.clone(), policy)).collect(),
+            plans: plans
+                .into_iter()
+                .filter_map(|plan| plan.spec)
+                .map(|spec| (spec.name.clone(), spec))
+                .collect(),
             presets: classes.iter().filter(|class| class.preset).map(|class| class.name.clone()).collect(),
             classes: by_name(classes),
             projects: by_name(control.call(all, Rpc::list_projects).await?.definitions),

@@ -3,6 +3,7 @@
 use super::export::export;
 use super::file::File;
 use super::plan::{Consent, Request, Step, plan};
+use super::protection::{announce, is_announced};
 use super::state::{State, VolumeState};
 use api::v1;
 use errors::{ErrorCode, Failure};
@@ -34,6 +35,16 @@ fn volume(name: &str, class: &str, own: &str) -> (String, VolumeState) {
     (name.into(), VolumeState { info, properties: properties.collect() })
 }
 
+/// Describes the plan of [`cluster`].
+const NIGHTLY: &str = "
+plans:
+  nightly:
+    for: ['class:temporary', 'guest:db']
+    rewind: 120m
+    snapshots: {schedule: '30 2 * * *', keep: {daily: 7}}
+    backups: [{repository: nas, schedule: daily, keep: {daily: 7}, test_schedule: monthly}]
+";
+
 fn cluster() -> State {
     let drive = |id, path: &str, pool: &str, replicas| {
         let node_name = "n1".into();
@@ -41,22 +52,29 @@ fn cluster() -> State {
         let pool = pool.into();
         v1::Drive { id, node_name, path, pool, replicas, ..Default::default() }
     };
-    let nightly = v1::Policy {
-        schedules: vec!["30 2 * * *".into()],
-        jitter_ms: 600_000,
-        retention: Some(v1::Retention { daily: 7, ..Default::default() }),
-        ..Default::default()
+    let keep = Some(v1::Retention { daily: 7, ..Default::default() });
+    let nightly = v1::PlanSpec {
+        name: "nightly".into(),
+        applies_to: vec!["guest:db".into(), "class:temporary".into()],
+        rewind_ms: 7_200_000,
+        snapshots: Some(v1::PlanSnapshots { schedule: "30 2 * * *".into(), keep }),
+        backups: vec![v1::PlanBackups {
+            repository: "nas".into(),
+            schedule: "daily".into(),
+            keep,
+            test_schedule: Some("monthly".into()),
+            ..Default::default()
+        }],
     };
     let mut db = volume("db", "", "iops=3000 throughput=125MB/s zones=a,b");
     db.1.info.labels = pairs("app=shop id=007");
-    db.1.info.policies = vec!["nightly".into()];
     State {
         pools: ["default".into(), "fast".into()].into(),
         drives: vec![drive(1, "/a", "default", 4), drive(2, "/b", "fast", 0), drive(3, "/c", "default", 0)],
-        policies: [("nightly".into(), nightly)].into(),
+        plans: [("nightly".into(), nightly)].into(),
         classes: [
             ("standard".into(), pairs("iops=5000 burst=1m")),
-            ("temporary".into(), pairs("pool=fast copies=1 expires_after=7d snapshot_policy=nightly")),
+            ("temporary".into(), pairs("pool=fast copies=1 expires_after=7d")),
         ]
         .into(),
         presets: ["standard".into()].into(),
@@ -78,37 +96,33 @@ fn difference(yaml: &str) -> Vec<String> {
 fn new_objects_are_created_in_the_order_of_their_dependencies() {
     let yaml = "
 volumes:
-  bio/v: {size: 1G, policies: [often, nightly], labels: {n: 01}, properties: {copies: 2}}
+  bio/v: {size: 1G, labels: {n: 01}, properties: {copies: 2}}
 projects:
   bio: {class: gold}
   empty: {}
 classes:
-  gold: {pool: nvme, snapshot_policy: often}
-policies:
-  often: {schedules: [hourly], keep: {last: 3}}
+  gold: {pool: nvme}
+plans:
+  often: {for: [class:gold], snapshots: {schedule: hourly, keep: {last: 3}}}
 pools:
   nvme: {drives: ['n1:/c', '0000000000000002']}";
     let expected = [
         "+ pool nvme: add n1:/c, add n1:/b",
-        "+ policy often: schedule \"hourly\"",
-        "+ class gold: pool=nvme, snapshot_policy=often",
+        "+ class gold: pool=nvme",
         "+ project bio: class=gold",
         "+ project empty",
-        "+ volume bio/v: 1GiB, copies=2, snapshot_policy=nightly, label n=01",
-        "~ volume bio/v: attach policy often",
+        "+ plan often: for=class:gold, snapshots=\"hourly\" keep last=3",
+        "+ volume bio/v: 1GiB, copies=2, label n=01",
     ];
     assert_eq!(difference(yaml), expected);
-    assert_eq!(
-        Vec::from_iter(steps(yaml).unwrap().iter().map(|step| step.name.line)),
-        [12, 10, 8, 5, 6, 3, 3]
-    );
+    assert_eq!(Vec::from_iter(steps(yaml).unwrap().iter().map(|step| step.name.line)), [12, 8, 5, 6, 10, 3]);
 }
 
 #[test]
 fn other_spellings_and_omitted_fields_are_no_difference() {
     for yaml in [
         "pools: {fast: {drives: ['n1:/b']}, default: {drives: ['n1:/a']}}",
-        "policies: {nightly: {schedules: ['30 2 * * *'], jitter: 600, keep: {daily: 7}}}",
+        NIGHTLY,
         "classes: {standard: {iops: 5000, burst: 60s}}",
         "projects: {lab: {quota: 1024G, class: standard}}",
         "volumes: {db: {size: 1024MiB}}",
@@ -142,24 +156,47 @@ volumes: {db: {size: 2G, class: standard, properties: {iops: 500}, labels: {app:
 }
 
 #[test]
-fn a_shorter_rewind_history_needs_confirmation() {
-    let state = State {
-        classes: [("gold".into(), pairs("rewind=2h")), ("plain".into(), pairs(""))].into(),
-        projects: [("lab".into(), pairs("rewind=2h"))].into(),
-        volumes: [volume("v", "", "rewind=2h"), volume("lab/w", "plain", "")].into(),
-        ..State::default()
-    };
-    for (yaml, expected) in [
-        ("volumes: {v: {size: 1G, properties: {rewind: 3h}}}", Consent::None),
-        ("volumes: {v: {size: 1G, properties: {rewind: 1h}}}", Consent::Confirmation),
-        ("volumes: {v: {size: 1G, properties: {}}}", Consent::Confirmation),
-        ("classes: {gold: {rewind: 3h}}", Consent::None),
-        ("classes: {gold: {}}", Consent::Confirmation),
-        ("classes: {plain: {rewind: 1h}}", Consent::Confirmation),
-        ("projects: {lab: {rewind: none}}", Consent::Confirmation),
+fn a_plan_that_stops_protecting_needs_confirmation() {
+    for (from, to, detail, consent) in [
+        ("120m", "3h", "rewind 2h -> 3h", Consent::None),
+        ("monthly", "monthly, thaw_hook: db", "thaw_hook in nas=db", Consent::None),
+        ("120m", "none", "remove rewind=2h", Consent::Confirmation),
+        ("snapshots:", "#", "remove snapshots=", Consent::Confirmation),
+        ("nas", "cloud", "remove backups in nas=", Consent::Confirmation),
+        (", 'guest:db'", "", "guest:db -> class:temporary", Consent::Confirmation),
+        ("plans:", "plans:\n  exempt: {for: ['guest:kept']}", "+ plan exempt", Consent::Confirmation),
     ] {
-        assert_eq!(plan(&File::parse(yaml).unwrap(), &state).unwrap()[0].consent, expected, "{yaml}");
+        let steps = steps(&NIGHTLY.replace(from, to)).unwrap();
+        let [step] = &steps[..] else { panic!("{steps:?}") };
+        assert!(step.consent == consent && step.to_string().contains(detail), "{step:?}");
     }
+}
+
+#[test]
+fn a_guest_gets_its_new_plan_before_the_old_one_changes() {
+    let moved = NIGHTLY.replace(", 'guest:db'", "") + "  own: {for: ['guest:db'], rewind: 2h}";
+    let taken = "+ plan own: for=guest:db, rewind=2h";
+    assert_eq!(difference(&moved), [taken]);
+    assert_eq!(difference(&moved.replace("120m", "1h")), [taken, "~ plan nightly: rewind 2h -> 1h"]);
+}
+
+#[test]
+fn a_confirmation_covers_only_the_losses_that_were_shown() {
+    let mut step = steps(&NIGHTLY.replace("120m", "1h")).unwrap().remove(0);
+    let loss = |guest: &str, minutes, backups| v1::PlanLoss {
+        guest: guest.into(),
+        minutes,
+        backups,
+        ..Default::default()
+    };
+    announce(&mut step, vec![loss("db", 60, 0)]);
+    assert_eq!(step.consent, Consent::Confirmation);
+    assert!(step.to_string().contains("delete 60 minutes of db from "), "{step}");
+
+    let Request::Plan { losses, .. } = &step.request else { panic!("{step:?}") };
+    assert!(is_announced(&loss("db", 61, 0), losses));
+    assert!(!is_announced(&loss("db", 60, 1), losses));
+    assert!(!is_announced(&loss("kept", 60, 0), losses));
 }
 
 #[test]
@@ -174,8 +211,6 @@ fn moves_and_less_protection_need_consent() {
         (kept("properties: {failure_domain: zone}"), &[Move]),
         (kept("properties: {pool: fast, copies: 2}"), &[Confirmation, Move]),
         (kept("properties: {pool: fast, copies: 4}"), &[Move, None]),
-        (kept("policies: [nightly]"), &[None]),
-        ("volumes: {db: {size: 1G, policies: []}}".into(), &[Confirmation]),
         ("pools: {fast: {drives: ['n1:/c']}}".into(), &[None]),
         ("pools: {fast: {drives: ['n1:/a']}}".into(), &[Move]),
     ] {
@@ -204,9 +239,8 @@ fn errors_name_their_line() {
         (v("properties: {iops: inherit}"), ErrorCode::INVALID_APPLY_FILE, 4, "remove the key"),
         (v("properties: {copies: 0}"), ErrorCode::INVALID_APPLY_FILE, 4, "positive"),
         (v("properties: {min_in_sync: 1}"), ErrorCode::INVALID_APPLY_FILE, 4, "requires copies"),
-        (v("properties: {snapshot_policy: nightly}"), ErrorCode::INVALID_APPLY_FILE, 4, "policies"),
         (v("class: gold"), ErrorCode::NOT_FOUND, 4, "class: gold"),
-        (v("policies: [weekly]"), ErrorCode::NOT_FOUND, 4, "policy: weekly"),
+        (v("policies: [weekly]"), ErrorCode::INVALID_APPLY_FILE, 4, "policies"),
         (v("properties: {pool: slow}"), ErrorCode::NOT_FOUND, 4, "pool: slow"),
         ("volumes:\n  bio/v:\n    size: 1G".into(), ErrorCode::NOT_FOUND, 2, "project: bio"),
         ("pools:\n  a:\n    drives:\n    - n2:/c".into(), ErrorCode::NOT_FOUND, 4, "n2:/c"),
@@ -223,12 +257,8 @@ fn errors_name_their_line() {
             2,
             "encryption=off",
         ),
-        (
-            "policies:\n  nightly: {schedules: [daily], keep: {daily: 7}}".into(),
-            ErrorCode::NOT_APPLICABLE,
-            2,
-            "cannot be changed",
-        ),
+        (NIGHTLY.replace("120m", "120"), ErrorCode::INVALID_APPLY_FILE, 5, "such as 24h"),
+        (format!("{NIGHTLY}  own: {{for: ['guest:db']}}"), ErrorCode::INVALID_APPLY_FILE, 8, "line 4"),
     ] {
         let error = steps(&yaml).expect_err(&yaml);
         let is_located = error.message.starts_with(&format!("f:{line}: "));
@@ -260,9 +290,8 @@ fn an_export_changes_nothing_and_overrides_what_a_new_volume_would_inherit() {
     state.volumes.clear();
     let expected = [
         "+ volume brief: 1GiB, expires_after=2d",
-        "+ volume db: 1GiB, iops=3000, snapshot_policy=nightly, throughput=125MB/s, zones=a,b, \
-         label app=shop, label id=007",
-        "+ volume kept: 1GiB, class=temporary, copies=3, expires_after=none, pool=default, snapshot_policy=none",
+        "+ volume db: 1GiB, iops=3000, throughput=125MB/s, zones=a,b, label app=shop, label id=007",
+        "+ volume kept: 1GiB, class=temporary, copies=3, expires_after=none, pool=default",
         "+ volume lab/old: 1GiB, class=none, grow_up_to=2GiB",
     ];
     assert_eq!(Vec::from_iter(plan(&file, &state).unwrap().iter().map(Step::to_string)), expected);

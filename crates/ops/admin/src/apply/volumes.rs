@@ -1,7 +1,7 @@
 //! The steps for the volumes of the file.
 
 use super::file::{Problem, Text, Volume, is_same_value, size_text};
-use super::plan::{Consent, Planner, Request, Step, is_shorter, transition, unchangeable};
+use super::plan::{Consent, Planner, Request, Step, transition, unchangeable};
 use super::state::{VolumeState, inherited};
 use api::v1::{self, ConfigKind as Kind};
 use proto::names::project_of;
@@ -34,9 +34,6 @@ impl Planner<'_> {
         if let Some(class) = new.class.as_ref().filter(|class| ***class != *"none") {
             is_dependent |= self.refer(Kind::Class, class, class.line)?;
         }
-        for policy in new.policies.iter().flatten() {
-            is_dependent |= self.refer(Kind::Policy, policy, policy.line)?;
-        }
         // An existing volume's project can be missing after a recovery.
         if let Some(project) = project_of(name) {
             is_dependent |= match old {
@@ -51,7 +48,7 @@ impl Planner<'_> {
         }
         let steps = match old {
             Some(old) => Difference { name, old, new }.steps()?,
-            None => creation(name, new)?,
+            None => vec![creation(name, new)?],
         };
         let keys = Arc::<[Text]>::from_iter(new.properties.iter().flat_map(|all| all.0.keys().cloned()));
         steps.into_iter().for_each(|step| self.push(Step { keys: keys.clone(), is_dependent, ..step }));
@@ -64,46 +61,11 @@ pub fn is_encrypting(value: &str) -> Option<bool> {
     matches!(value, "on" | "required" | "off").then_some(value != "off")
 }
 
-fn attachment(volume: &Text, policy: &str, detach: bool) -> Step {
-    let (verb, consent) = if detach { ("detach", Consent::Confirmation) } else { ("attach", Consent::None) };
-    let request = v1::AttachPolicyRequest {
-        name: policy.into(),
-        volume: volume.to_string(),
-        detach,
-        ..Default::default()
-    };
-    Step {
-        consent,
-        ..Step::new(Kind::Volume, volume, vec![format!("{verb} policy {policy}")], Request::Attach(request))
-    }
-}
-
-/// Attaches `policy` in place of the policies `old`.
-fn replacement(volume: &Text, policy: &str, old: Vec<String>) -> Step {
-    let mut details = Vec::from_iter(old.iter().map(|old| format!("detach policy {old}")));
-    details.push(format!("attach policy {policy}"));
-    let request = v1::AttachPolicyRequest {
-        name: policy.into(),
-        volume: volume.to_string(),
-        replaces: old,
-        ..Default::default()
-    };
-    Step {
-        consent: Consent::Confirmation,
-        ..Step::new(Kind::Volume, volume, details, Request::Attach(request))
-    }
-}
-
-fn creation(name: &Text, new: &Volume) -> Result<Vec<Step>, Problem> {
+fn creation(name: &Text, new: &Volume) -> Result<Step, Problem> {
     let size = new.size.size()?;
     let labels = new.labels.clone().unwrap_or_default();
     let mut properties = new.properties.clone().unwrap_or_default().to_strings();
     properties.extend(new.class.as_ref().map(|class| ("class".into(), class.to_string())));
-    let mut policies = new.policies.iter().flatten();
-    if new.policies.is_some() {
-        // This replaces the policy of the class or project, which the next run would otherwise detach.
-        properties.insert("snapshot_policy".into(), policies.next().map_or("none".into(), Text::to_string));
-    }
     let details = std::iter::once(size_text(size))
         .chain(properties.iter().map(|(key, value)| format!("{key}={value}")))
         .chain(labels.iter().map(|(key, value)| format!("label {key}={value}")))
@@ -121,8 +83,7 @@ fn creation(name: &Text, new: &Volume) -> Result<Vec<Step>, Problem> {
         config: Some(v1::VolumeConfig { properties, labels, ..Default::default() }),
         ..Default::default()
     };
-    let create = Step { is_new: true, ..Step::new(Kind::Volume, name, details, Request::Create(request)) };
-    Ok(std::iter::once(create).chain(policies.map(|policy| attachment(name, policy, false))).collect())
+    Ok(Step { is_new: true, ..Step::new(Kind::Volume, name, details, Request::Create(request)) })
 }
 
 /// An existing volume and its entry.
@@ -140,23 +101,7 @@ impl Difference<'_> {
         if self.new.count("copies")?.is_some_and(|copies| copies > self.old.info.copies) {
             steps.reverse();
         }
-        let mut steps = Vec::from_iter(steps.into_iter().flatten().chain(self.growth()?));
-        if let Some(new) = &self.new.policies {
-            let old = &self.old.info.policies;
-            let detached =
-                Vec::from_iter(old.iter().filter(|policy| !new.contains(policy.as_str())).cloned());
-            let mut attached = new.iter().filter(|policy| !old.contains(&policy.to_string()));
-            // The old policies must make room within the quota, but a refusal must not leave the volume without any.
-            if !detached.is_empty()
-                && let Some(first) = attached.next()
-            {
-                steps.push(replacement(self.name, first, detached));
-            } else {
-                steps.extend(detached.iter().map(|policy| attachment(self.name, policy, true)));
-            }
-            steps.extend(attached.map(|policy| attachment(self.name, policy, false)));
-        }
-        Ok(steps)
+        Ok(steps.into_iter().flatten().chain(self.growth()?).collect())
     }
 
     /// Refuses a change of the settings that a volume keeps for life.
@@ -278,11 +223,8 @@ impl Difference<'_> {
             config.properties.insert(key.into(), new.unwrap_or("inherit").into());
             details.push(transition(key, old, new));
         }
-        let mut needs_confirmation = config
-            .properties
-            .get("expires_after")
-            .is_some_and(|value| value != "none")
-            || config.properties.get("rewind").is_some_and(|new| is_shorter(new, self.old.value("rewind")));
+        let mut needs_confirmation =
+            config.properties.get("expires_after").is_some_and(|value| value != "none");
         let copies = self.new.count("copies")?;
         let min_in_sync = self.new.count("min_in_sync")?;
         let mut changes_replication = false;

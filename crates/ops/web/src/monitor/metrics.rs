@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub struct Cluster {
     sample: ClusterSample,
     volumes: Vec<v1::VolumeSummary>,
-    policies: Vec<v1::Policy>,
+    plans: Vec<v1::ProtectionPlan>,
     users: Vec<v1::User>,
     tokens: Vec<v1::ApiToken>,
 }
@@ -31,7 +31,7 @@ impl Cluster {
         Ok(Cluster {
             sample: control.call(v1::SampleRequest {}, Rpc::sample).await?,
             volumes: control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes,
-            policies: control.call(v1::ListPoliciesRequest::default(), Rpc::list_policies).await?.policies,
+            plans: control.call(v1::ListRequest::default(), Rpc::list_plans).await?.plans,
             users: control.call(v1::ListUsersRequest {}, Rpc::list_users).await?.users,
             tokens: control.call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens).await?.tokens,
         })
@@ -167,15 +167,18 @@ impl Cluster {
             (labels, FloatGauge(job.done as f64 / job.total.max(1) as f64))
         });
         page.add_family("blockd_job_progress_ratio", "Progress of a running job", progress);
-        let late = self.policies.iter().flat_map(|policy| {
-            policy.volumes.iter().map(|volume| {
-                (
-                    vec![("policy", policy.name.clone()), ("volume", volume.name.clone())],
-                    Gauge(volume.late.into()),
-                )
-            })
+        let mut plans = std::collections::BTreeMap::new();
+        for plan in &self.plans {
+            if let Some(spec) = plan.spec.as_ref().filter(|spec| spec.snapshots.is_some()) {
+                plans.extend(plan.guests.iter().map(|guest| (guest, (&spec.name, &plan.late_volumes))));
+            }
+        }
+        let late = self.volumes.iter().filter_map(|volume| {
+            let (plan, late) = *plans.get(&volume.guest)?;
+            let labels = vec![("policy", plan.clone()), ("volume", volume.name.clone())];
+            Some((labels, Gauge(late.contains(&volume.name).into())))
         });
-        page.add_family("blockd_policy_late", "1 if the policy's snapshot of the volume is overdue", late);
+        page.add_family("blockd_policy_late", "1 if the plan's snapshot of the volume is overdue", late);
         let failed = Gauge(self.sample.snapshot_failed_ms() / 1000);
         page.add(
             "blockd_cluster_snapshot_failure_timestamp_seconds",
@@ -262,7 +265,11 @@ mod tests {
         let cluster = Cluster {
             sample,
             volumes: vec![v1::VolumeSummary { used: Some(1), ..Default::default() }],
-            policies: vec![v1::Policy { volumes: vec![Default::default()], ..Default::default() }],
+            plans: vec![v1::ProtectionPlan {
+                spec: Some(v1::PlanSpec { snapshots: Some(Default::default()), ..Default::default() }),
+                guests: vec![String::new()],
+                ..Default::default()
+            }],
             users: vec![v1::User { expires_ms: 1, ..Default::default() }],
             tokens: vec![v1::ApiToken { expires_ms: Some(1), ..Default::default() }],
         };

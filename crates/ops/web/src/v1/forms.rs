@@ -54,15 +54,9 @@ fn property(property: Property) -> v1::PropertyField {
 
 pub fn describe() -> v1::Forms {
     let rows = CONFIGURATION.lines().skip_while(|line| *line != SETTINGS_HEADER).skip(2);
-    let presets = schema::backups::PRESETS.map(|preset| v1::BackupPreset {
-        name: preset.name.into(),
-        schedule: preset.schedule.into(),
-        keep: Some(preset.keep.into()),
-    });
     v1::Forms {
         settings: rows.map_while(setting).collect(),
         properties: Property::all().map(property).collect(),
-        backup_presets: presets.into(),
     }
 }
 

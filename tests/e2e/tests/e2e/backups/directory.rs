@@ -24,7 +24,7 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     let images = twenty_backups(&cluster, &mut guest)?;
     one_percent_costs_under_three(&cluster, 100)?;
     a_restore_is_held_and_survives_its_daemon(&cluster)?;
-    a_policy_runs_its_hooks_and_drills(&cluster)?;
+    a_plan_runs_its_hooks_and_drills(&cluster)?;
     a_drill_spares_a_volume_that_has_taken_its_name(&cluster)?;
     damage_is_found_and_repaired(&cluster, &mut guest)?;
     guest.client.disconnect();
@@ -154,38 +154,41 @@ fn install_hook(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
     Ok(std::fs::set_permissions(dir.join(name), mode)?)
 }
 
-/// Creates a policy whose daily backups and drills are first due at the next full minute.
-fn create_policy_that_runs_soon(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
-    wait_until("a policy that has not missed its minute", 120, || {
-        let minute = platform::wall_ms() / 60_000 + 1;
+/// Sets a plan whose daily backups and drills are first due in about a minute.
+fn set_plan_that_runs_soon(cluster: &Cluster, arguments: &str) -> Result<()> {
+    wait_until("a plan that has not missed its minute", 120, || {
+        let minute = (platform::wall_ms() + 10_000) / 60_000 + 1;
         let times = format!("{} {} * * *", minute % 60, minute / 60 % 24);
-        let mut create = cluster.command(&format!("backup policy create {name} --replace {options}"));
-        create.args(["--schedule", &times, "--drill-schedule", &times]).run()?;
-        let shown = cluster.json(&format!("backup policy show {name}"))?;
-        Ok(shown.uint("next_run_ms")? == minute * 60_000 || !shown["last_run_ms"].is_null())
+        let mut set = cluster.command(&format!("plan set {arguments}"));
+        set.args(["--backups", &times, "--test-restore", &times]).run()?;
+        Ok(platform::wall_ms() < minute * 60_000)
     })
 }
 
-/// `db` and `copy` have the label that the policy selects, and `web` is attached on n2.
-fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
+/// Uses the volumes `db` and `copy`, and `web`, which is attached on n2.
+fn a_plan_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     let log = cluster.path("hooks.log");
     install_hook(cluster, "log", &format!("echo \"$@\" $BLOCKD_SOURCE_VOLUME >> {}", log.display()))?;
-    cluster.ctl("backup policy create local --volumes web --preset config-1y --freeze log")?;
-    let jobs = cluster.json("backup create --policy local --no-wait")?;
+    cluster
+        .ctl("plan set local --for guest:web --backups daily --keep-backups daily=30 --hook freeze=log")?;
+    let jobs = cluster.json("backup create --plan local --no-wait")?;
     assert_eq!(cluster.json(&format!("job wait {}", jobs.string("jobs/1")?))?["node"], "n2");
-    cluster.ctl("backup policy delete local --yes")?;
+    cluster.ctl("plan delete local --yes")?;
     std::fs::remove_file(&log)?;
 
-    let options = "--group --freeze log --thaw log --drill-command log";
-    create_policy_that_runs_soon(cluster, "db", &format!("--selector app=db --keep-last 5 {options}"))?;
+    for disk in ["db", "copy"] {
+        cluster.ctl(&format!("volume label {disk} guest=shop"))?;
+    }
+    let options = "--hook freeze=log --hook thaw=log --hook test=log";
+    set_plan_that_runs_soon(cluster, &format!("db --for guest:shop --keep-backups last=5 {options}"))?;
     cluster.refused("repository remove r --yes", "E2836")?;
     wait_until("the scheduled backups and drills have ended", 200, || {
-        let shown = cluster.json("backup policy show db")?;
-        let is_done =
-            |volume: &serde_json::Value| volume["drill"].is_object() && volume["backup"]["policy"] == "db";
+        let listed = cluster.json("backup list")?;
+        let backups = listed.list("backups")?.iter().filter(|backup| backup["policy"] == "db.r").count();
+        let calls = std::fs::read_to_string(&log).unwrap_or_default();
+        let drills = calls.lines().filter(|line| line.starts_with("drill-")).count();
         let jobs = cluster.json("job list")?.strings("jobs", "state")?;
-        Ok(shown.list("selected")?.iter().all(is_done)
-            && !jobs.iter().any(|state| state == "running" || state == "queued"))
+        Ok(backups >= 2 && drills >= 2 && !jobs.iter().any(|state| state == "running" || state == "queued"))
     })?;
     let log = std::fs::read_to_string(log)?;
     let (drills, hooks): (Vec<_>, Vec<_>) = log.lines().partition(|line| line.starts_with("drill-"));
@@ -196,7 +199,7 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     );
     ensure!(!cluster.volumes()?.iter().any(|name| name.starts_with("drill-")), "a scratch volume remains");
     ensure!(cluster.json("backup show db")?["drill"]["failure"].is_null());
-    cluster.ctl("backup policy delete db --yes").map(drop)
+    cluster.ctl("plan delete db --yes").map(drop)
 }
 
 fn a_drill_spares_a_volume_that_has_taken_its_name(cluster: &Cluster) -> Result<()> {

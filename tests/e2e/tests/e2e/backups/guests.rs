@@ -17,7 +17,7 @@ fn count_until(stop: &AtomicBool, disks: &mut [Client]) -> Result<()> {
 }
 
 #[test]
-fn a_policy_backs_up_each_guest_at_one_instant() -> Result<()> {
+fn a_plan_backs_up_each_guest_at_one_instant() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).start()?;
     cluster.ctl("dev up --backup")?;
     add_repository(&cluster, &cluster.path("repo").display().to_string())?;
@@ -32,11 +32,11 @@ fn a_policy_backs_up_each_guest_at_one_instant() -> Result<()> {
             clients.push(Client::connect(&cluster.uri("n1", disk).parse()?, Settings::default())?);
         }
     }
-    cluster.ctl("backup policy create p --volumes * --preset vm-30d --schedule yearly")?;
+    cluster.ctl("plan set p --for cluster --backups yearly --keep-backups last=1")?;
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| count_until(&stop, &mut clients));
-        let result = cluster.ctl("backup create --policy p");
+        let result = cluster.ctl("backup create --plan p");
         stop.store(true, Ordering::Relaxed);
         writer.join().expect("the writer does not panic").and(result)
     })?;

@@ -76,11 +76,11 @@ fn the_requests_of_a_backup_grow_with_neither_its_chunks_nor_its_predecessors() 
     add_repository(&cluster, &format!("s3://backups/lab --s3-region garage {options}"))?;
     let guest = Guest::start(&cluster, "n1", "v", SIZE_MIB, "--copies 1")?;
     guest.client.disconnect();
-    cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 99")?;
-    let run = |mib| measure(&cluster, "garage", "backup create --policy p", mib);
+    cluster.ctl("plan set p --for guest:v --backups yearly --keep-backups last=99")?;
+    let run = |mib| measure(&cluster, "garage", "backup create --plan p", mib);
     ensure!(run(SIZE_MIB)? <= 70);
     let second = run(0)?;
-    (0..20).try_for_each(|_| cluster.ctl("backup create --policy p").map(drop))?;
+    (0..20).try_for_each(|_| cluster.ctl("backup create --plan p").map(drop))?;
     ensure!(run(0)? <= second + 10);
     ensure!(measure(&cluster, "garage", "backup restore v --as w", SIZE_MIB)? <= 100);
     ensure!(read_uri(&cluster.uri("n1", "w"))? == guest.image);

@@ -1,4 +1,4 @@
-//! Backups, restores, policies and drills.
+//! Backups, restores, plans and drills.
 
 mod directory;
 mod guests;
@@ -6,6 +6,7 @@ mod https;
 pub mod kit;
 mod memory;
 mod nas;
+mod proxmox;
 mod restorable;
 pub mod s3;
 mod standby;
@@ -113,18 +114,18 @@ fn check_file(cluster: &Cluster, access: &str, id: &str, image: &[u8]) -> Result
     Ok(std::fs::remove_file(cluster.path("raw"))?)
 }
 
-/// Has a policy back up the changing volume `web` twenty times and retain three. Returns those, after restoring them.
+/// Has a plan back up the changing volume `web` twenty times and retain three. Returns those, after restoring them.
 fn twenty_backups(cluster: &Cluster, guest: &mut Guest) -> Result<Images> {
-    cluster.ctl("backup policy create p --volumes w?b --schedule yearly --keep-last 3 --keep-local 2")?;
+    cluster.ctl("plan set p --for guest:web --backups yearly --keep-backups last=3")?;
     let mut made = Vec::new();
     for _ in 0..20 {
         guest.change()?;
-        made.push((back_up(cluster, "backup create --policy p")?, guest.image.clone()));
+        made.push((back_up(cluster, "backup create --plan p")?, guest.image.clone()));
     }
-    cluster.ctl("backup policy delete p --yes")?;
+    cluster.ctl("plan delete p --yes")?;
     let retained = made.split_off(17);
     assert_eq!(backup_ids(cluster, "web")?, Vec::from_iter(retained.iter().map(|(id, _)| id.clone())));
-    assert_eq!(cluster.snapshots("web")?.len(), 2);
+    assert_eq!(cluster.snapshots("web")?.len(), 1, "only the base is retained");
     ensure!(cluster.json("backup prune")?.uint("freed_bytes")? > 10 * MIB, "the expired data was not freed");
     retained.iter().try_for_each(|(id, image)| check_restore(cluster, id, image))?;
     Ok(retained.into_iter().collect())

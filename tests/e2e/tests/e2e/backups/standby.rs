@@ -18,11 +18,11 @@ fn read(cluster: &Cluster, export: &str) -> Result<Vec<u8>> {
     read_uri(&cluster.uri("n1", export))
 }
 
-/// Runs the policy. Returns the IDs of the backups of `db` and `db-wal`, and the contents of their snapshots.
+/// Runs the plan. Returns the IDs of the backups of `db` and `db-wal`, and the contents of their snapshots.
 fn ship(cluster: &Cluster) -> Result<(Vec<String>, [Vec<u8>; 2])> {
-    let made = cluster.json("backup create --policy p")?;
+    let made = cluster.json("backup create --plan p")?;
     let mut backups = made.list("backups")?.to_vec();
-    backups.retain(|backup| backup["policy"] == "p");
+    backups.retain(|backup| backup["policy"] == "p.r");
     let snapshot = backups.first().context("no backup")?.string("snapshot")?;
     let ids = backups.iter().map(|backup| Ok(backup.string("id")?.to_owned())).collect::<Result<_>>()?;
     Ok((ids, [read(cluster, &format!("db@{snapshot}"))?, read(cluster, &format!("db-wal@{snapshot}"))?]))
@@ -93,7 +93,10 @@ fn a_standby_holds_the_last_shipped_snapshot_and_the_way_back_is_incremental() -
     let mut db = Guest::start(&first, "n1", "db", 16, "")?;
     first.create_volume("db-wal", "16MiB")?;
     let mut load = first.start_load("n2", "db-wal", "wal.log", "--depth 1")?;
-    first.ctl("backup policy create p --volumes db* --group --schedule yearly --keep-last 1")?;
+    for disk in ["db", "db-wal"] {
+        first.ctl(&format!("volume label {disk} guest=shop"))?;
+    }
+    first.ctl("plan set p --for guest:shop --backups yearly --keep-backups last=1")?;
     for _ in 0..2 {
         db.change()?;
         wait_for_standbys(&second, &ship(&first)?.0)?;
@@ -106,7 +109,7 @@ fn a_standby_holds_the_last_shipped_snapshot_and_the_way_back_is_incremental() -
     second.kill("b1 b2 b3")?;
     db.change()?;
     let (_, shipped) = ship(&first)?;
-    first.ctl("backup policy delete p --yes")?;
+    first.ctl("plan delete p --yes")?;
     db.write(0, 4096)?;
     load.wait_for_writes(3000)?;
     let known = backup_ids(&first, "db")?;

@@ -130,7 +130,8 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
         "an old snapshot counts as the newest backup"
     );
 
-    cluster.refused("volume recover tmp-attached --from latest-snapshot --yes", "E2858")?;
+    cluster.ctl("snapshot create tmp-attached@s")?;
+    cluster.refused("restore tmp-attached latest-snapshot --yes", "E2858")?;
     attached.client.disconnect();
     recovery_keeps_the_current_contents(&cluster, [&old, &current])?;
     cluster.destroy()
@@ -139,15 +140,15 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
 #[test]
 fn a_new_volume_does_not_expire_the_last_backup_of_its_namesake() -> Result<()> {
     let cluster = start(1)?;
-    cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 1")?;
+    cluster.ctl("plan set p --for guest:v --backups yearly --keep-backups last=1")?;
     cluster.create_volume("v", "1MiB")?;
-    let first = back_up(&cluster, "backup create --policy p")?;
+    let first = back_up(&cluster, "backup create --plan p")?;
     cluster.wait("v", "detached")?;
     // The daemon's own snapshot needs no `--with-snapshots`.
     eventually(60, || cluster.ctl("volume delete v --now --yes"))?;
     cluster.create_volume("v", "1MiB")?;
-    back_up(&cluster, "backup create --policy p")?;
-    let last = back_up(&cluster, "backup create --policy p")?;
+    back_up(&cluster, "backup create --plan p")?;
+    let last = back_up(&cluster, "backup create --plan p")?;
     assert_eq!(backup_ids(&cluster, "v")?, [first, last]);
     cluster.destroy()
 }
@@ -160,14 +161,16 @@ fn recovery_keeps_the_current_contents(cluster: &Cluster, [old, current]: [&[u8]
         (all.list("snapshots")?.len(), all.strings("failed", "volume")?),
         (2, vec!["tmp-kept".into()])
     );
-    let recovered = cluster.json("volume recover data --from data@old --yes")?;
+    let recovered = cluster.json("restore data @old --yes")?;
     check(cluster, "data", old)?;
-    check(cluster, recovered.string("previous")?, current)?;
-    let preview = cluster.ctl("volume recover data --from latest-snapshot --dry-run")?;
-    ensure!(preview.contains("data@all"), "the latest snapshot must not be the safety snapshot: {preview}");
-    let recovered = cluster.json("volume recover data --from latest-backup --yes")?;
+    check(cluster, &format!("data{}", recovered.string("previous")?), current)?;
+    let latest = cluster.json("restore data latest-snapshot --as latest")?;
+    assert_eq!(latest["point"], "@all", "the latest snapshot must not be the safety snapshot");
+    eventually(60, || cluster.ctl("volume delete latest --now --yes"))?;
+    let recovered = cluster.json("restore data latest-backup --yes")?;
     check(cluster, "data", current)?;
-    check(cluster, recovered.string("previous")?, old)
+    cluster.ctl(&format!("restore data {} --yes", recovered.string("previous")?))?;
+    check(cluster, "data", old)
 }
 
 #[test]

@@ -34,8 +34,7 @@ fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Resu
         "volume clone secret/base@s lab/child",
         "volume clone secret/base@s secret/flat",
         "volume flatten secret/flat",
-        "snapshot policy create daily --schedule daily --keep-last 1",
-        "snapshot policy attach daily secret/base",
+        "plan set daily --for guest:secret/base --snapshots daily --keep-snapshots last=1",
     ] {
         cluster.ctl(command)?;
     }
@@ -51,14 +50,8 @@ fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Resu
 }
 
 fn check_commands(cluster: &Cluster) -> Result<()> {
-    let lists = [
-        "volume list",
-        "volume list --trash",
-        "snapshot list",
-        "job list",
-        "snapshot policy list",
-        "project list",
-    ];
+    let lists =
+        ["volume list", "volume list --trash", "snapshot list", "job list", "plan list", "project list"];
     let details = ["volume show lab/child", "volume show --space lab/db", "snapshot show lab/db@s"];
     for command in lists.into_iter().chain(details).map(|command| format!("--format json {command}")) {
         ensure!(cluster.ctl(&command)?.contains(SECRET), "`{command}` has nothing to hide");

@@ -96,7 +96,7 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
         let status = cluster.json("status")?;
         let problems = status["problems"].to_string();
         ensure!(status["health"] == "HEALTH_ERR" && status.uint("volumes_unhealthy")? == 1, "{status}");
-        ensure!(problems.contains("blockctl volume recover payroll --from payroll@good"), "{problems}");
+        ensure!(problems.contains("blockctl restore payroll @good"), "{problems}");
         ensure!(problems.contains(" at byte ") && problems.contains("payroll@bad"), "{problems}");
         ensure!(!problems.contains("DRIVE_BAD_BLOCKS"), "{problems}");
         Ok(())
@@ -104,7 +104,7 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
     assert_eq!(cluster.json("volume list")?.strings("volumes", "state")?, ["damaged"]);
 
     cluster.wait("payroll", "detached")?;
-    cluster.ctl("volume recover payroll --from latest-snapshot --yes")?;
+    cluster.ctl("restore payroll latest-snapshot --yes")?;
     qemu::io(&uri, &["read -P 1 0 64k"])?;
     cluster.wait("payroll", "healthy")?;
     cluster.ctl("snapshot delete payroll@bad --yes")?;
@@ -122,13 +122,13 @@ fn a_guest_keeps_its_last_complete_backup_while_one_disk_is_unreadable() -> Resu
     cluster.ctl(&format!("repository add r {}", cluster.path("repo").display()))?;
     cluster.create_volume("vm-1-disk-0", "1MiB")?;
     cluster.create_volume("vm-1-disk-1", "1MiB")?;
-    cluster.ctl("backup policy create p --volumes vm-* --keep-last 1 --schedule yearly")?;
-    cluster.ctl("backup create --policy p")?;
+    cluster.ctl("plan set p --for cluster --backups yearly --keep-backups last=1")?;
+    cluster.ctl("backup create --plan p")?;
 
     let uri = cluster.uri("n1", "vm-1-disk-0");
     qemu::io(&uri, &[&format!("write -P {} 0 64k", b'Z'), "flush"])?;
     corrupt_pattern(&cluster, &uri)?;
-    cluster.ctl("backup create --policy p --no-wait")?;
+    cluster.ctl("backup create --plan p --no-wait")?;
     wait_until("the sound disk to have its old and its new backup", 120, || {
         Ok(cluster.json("backup list vm-1-disk-1")?.list("backups")?.len() == 2)
     })?;

@@ -349,11 +349,11 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
         ("pool list", "/pools"),
         ("project list", "/projects"),
         ("class list", "/classes"),
-        ("snapshot policy list", "/policies"),
+        ("plan list", "/plans"),
         ("job list", "/jobs"),
         ("key list", "/keys"),
         ("repository list", "/repositories"),
-        ("backup policy list", "/backup-policies"),
+        ("timeline", "/guests"),
         ("standby list", "/standbys"),
         ("tier list", "/tiers"),
         ("tier list --volumes", "/volume-tiers"),
@@ -381,11 +381,10 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
 /// Only an equal request counts as a retry, even if a script uses one id for everything.
 fn check_request_ids(api: &Https) -> Result<()> {
     for name in ["retried-a", "retried-a", "retried-b"] {
-        let body =
-            json!({"name": name, "schedules": ["daily"], "keep": {"last": 1}, "request_id": "ab".repeat(16)});
-        api.send("POST", "/api/v1/policies", &[], Some(&body))?.expect(204)?;
+        let body = json!({"name": name, "properties": {"iops": "500"}, "request_id": "ab".repeat(16)});
+        api.send("POST", "/api/v1/classes", &[], Some(&body))?.expect(204)?;
     }
-    let names = read(api, "/policies")?.strings("policies", "name")?;
+    let names = read(api, "/classes")?.strings("classes", "name")?;
     ensure!(names.iter().filter(|name| name.starts_with("retried-")).count() == 2, "{names:?}");
     Ok(())
 }

@@ -27,8 +27,10 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     use_the_http_api(&cluster, &api, |id| Ok(runtime.block_on(client.wait_for_job(id)).map(drop)?))?;
     ensure!(warnings(&cluster)?.is_empty(), "{:?}", warnings(&cluster)?);
 
-    cluster.ctl("backup policy create nightly --volumes survey --preset vm-30d --freeze missing")?;
-    cluster.refused("backup create --policy nightly", "E2830")?;
+    cluster.ctl(
+        "plan set nightly --for guest:survey --backups daily --keep-backups daily=30 --hook freeze=missing",
+    )?;
+    cluster.refused("backup create --plan nightly", "E2830")?;
     ensure!(warnings(&cluster)? == ["BACKUP_FAILED"], "{:?}", warnings(&cluster)?);
 
     cluster.kill("b1 b2 b3")?;
@@ -42,11 +44,11 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     ensure!(warnings(&cluster)? == expected, "{:?}", warnings(&cluster)?);
     eventually(60, || {
         ensure!(get(&api, "/standbys")?.strings("standbys", "state")? == ["waiting"]);
-        ensure!(get(&api, "/backup-policies")?["policies"][0]["overdue"] == false);
+        ensure!(get(&api, "/plans")?.string("plans/0/guests/0")? == "survey");
         let page = api.get("/metrics")?.expect(200)?.body;
         for line in [
             r#"blockd_backup_failed{repository="nas",volume="survey"} 1"#,
-            r#"blockd_backup_overdue{policy="nightly"} 0"#,
+            r#"blockd_backup_overdue{policy="nightly.nas"} 0"#,
             r#"blockd_drill_failed{repository="nas",volume="survey"} 0"#,
             r#"blockd_standby_lag_seconds{repository="nas",volume="remote"} "#,
             r#"blockd_tier_volumes{tier="hot"} 3"#,
@@ -57,7 +59,7 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     })?;
     let sample = client.control().call(client::v1::SampleRequest {}, client::control::Rpc::sample);
     let state = runtime.block_on(sample)?.backups.context("the sample has no backups")?;
-    ensure!(state.schedules.iter().any(|schedule| schedule.row.name == "nightly"));
+    ensure!(state.schedules.iter().any(|schedule| schedule.row.name == "nightly.nas"));
     let mut values = state.rows.iter().filter_map(|row| row.value.as_ref());
     ensure!(!values.any(|value| value.is::<RepositorySecret>() || value.is::<Catalog>()));
     let text = schema::json::of(&state).to_string();

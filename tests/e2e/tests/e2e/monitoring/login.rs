@@ -140,12 +140,9 @@ fn a_session_resists_other_sites_needs_freshness_and_ends_with_its_user() -> Res
         refused(ann.send_from(origin, "POST /users/eve/invite", json!({"role": "admin"}))?, 403, "E2612")?;
     }
     cluster.create_volume("v", "16MiB")?;
-    hosts[0].send("PATCH", "/api/v1/volumes/v", &[], Some(&json!({"properties": {"rewind": "1h"}})))?;
-    cluster.ctl("class set standard rewind=2h")?;
+    cluster.ctl("plan set p --for class:standard --rewind 2h")?;
     cluster.ctl("volume set v class=standard")?;
-    for command in ["class set standard rewind=1h", "volume set v rewind=none"] {
-        cluster.command(command).outcome()?.mentions(&["confirmation is required"])?;
-    }
+    cluster.command("plan delete p").outcome()?.mentions(&["confirmation is required"])?;
     hosts.iter().try_for_each(check_freshness)?;
 
     let token = hosts[1].with_token(Some(cluster.json("token create ci --user ann")?.string("token")?));
@@ -181,7 +178,8 @@ fn check_freshness(https: &Https) -> Result<()> {
     let anonymous = Page::new(https);
     let stale = anonymous.after(anonymous.log_in("ann", PASSWORD, "")?)?;
     stale.call("DELETE /session/freshness")?.expect(204)?;
-    refused(stale.send("PATCH /volumes/v", json!({"properties": {"rewind": "inherit"}}))?, 403, "E3122")?;
+    refused(stale.send("PUT /plans/p", json!({"applies_to": ["class:standard"]}))?, 403, "E3122")?;
+    refused(stale.call("DELETE /plans/p")?, 403, "E3122")?;
     refused(stale.call("DELETE /classes/standard")?, 403, "E3122")?;
     refused(stale.send("POST /volumes/v/recall", json!({"abandon": true}))?, 403, "E3122")?;
     for request in ["DELETE /users/ann", "POST /join-tokens", "DELETE /volumes/v", "DELETE /account/totp"] {

@@ -8,10 +8,10 @@ use e2e::{Cluster, Host, Json, Run, eventually};
 use serde_json::{Value, json};
 
 const FILE: &str = "
-policies: {nightly: {schedules: [daily], keep: {last: 1}}}
+plans: {nightly: {for: [project:lab, project:secret], snapshots: {schedule: yearly, keep: {last: 1}}}}
 projects: {lab: {}, secret: {}}
 volumes:
-  lab/db: {size: 4MiB, policies: [nightly]}
+  lab/db: {size: 4MiB}
   secret/db: {size: 4MiB}
 ";
 
@@ -68,7 +68,7 @@ fn check_apply(cluster: &Cluster, admin: &Https) -> Result<()> {
     let preview = post(admin, "/apply", json!({"file": FILE, "dry_run": true}))?.expect(200)?.json()?;
     assert_eq!(preview, printed(cluster, "apply -f f.yaml --dry-run")?);
     let kinds = |file: &str| apply(admin, file)?.expect(200)?.json()?.strings("changes", "kind");
-    assert_eq!(kinds(FILE)?, ["policy", "project", "project", "volume", "volume"]);
+    assert_eq!(kinds(FILE)?, ["project", "project", "plan", "volume", "volume"]);
 
     let exported = admin.get("/api/v1/export")?.expect(200)?.json()?;
     assert_eq!(exported, printed(cluster, "config export")?);
@@ -76,10 +76,13 @@ fn check_apply(cluster: &Cluster, admin: &Https) -> Result<()> {
         kinds(exported.string("file")?)?.is_empty() && kinds(&exported["config"].to_string())?.is_empty()
     );
 
-    let detach = FILE.replace("[nightly]", "[]");
-    refused(apply(admin, &detach)?, 400, "E1921")?;
-    let confirmed = post(admin, "/apply", json!({"file": detach, "confirm": true}))?.expect(200)?.json()?;
-    assert_eq!(confirmed.string("changes/0/details/0")?, "detach policy nightly");
+    let narrower = FILE.replace("project:lab, project:secret", "project:lab, guest:secret/db");
+    refused(apply(admin, &narrower)?, 400, "E1921")?;
+    let confirmed = post(admin, "/apply", json!({"file": narrower, "confirm": true}))?.expect(200)?.json()?;
+    assert_eq!(
+        confirmed.string("changes/0/details/0")?,
+        "for project:lab,project:secret -> guest:secret/db,project:lab"
+    );
     refused(apply(admin, "volumes: {lab/db: {size: 4MiB, properties: {zones: a}}}")?, 409, "E2722")
 }
 

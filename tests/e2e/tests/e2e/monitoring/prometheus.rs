@@ -118,8 +118,7 @@ fn prometheus_agrees_with_fio_and_feeds_the_dashboard_and_the_alerts() -> Result
     let cluster = Host::exclusive()?.cluster(NODES).start()?;
     simulate_smart_data(&cluster)?;
     cluster.create_volume("db", "64MiB --copies 4")?;
-    cluster.ctl("snapshot policy create nightly --schedule daily --keep-last 2")?;
-    cluster.ctl("snapshot policy attach nightly db")?;
+    cluster.ctl("plan set nightly --for guest:db --snapshots daily --keep-snapshots last=2")?;
     let urls: Vec<String> = eventually(TIMEOUT_SECS, || {
         let urls: Vec<String> = serde_json::from_value(cluster.json("dashboard")?["urls"].take())?;
         ensure!(urls.len() == 3, "not all metads have reported their address: {urls:?}");

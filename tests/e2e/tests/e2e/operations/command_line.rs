@@ -86,7 +86,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     for command in [
         "snapshot create v@s",
         "snapshot export v@s stream",
-        "snapshot policy create p --schedule yearly --keep-last 1",
+        "plan set p --for guest:v --snapshots yearly --keep-snapshots last=1",
     ] {
         cluster.ctl(command)?;
     }
@@ -136,10 +136,9 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "snapshot protect v@nope --until 1d",
         "snapshot export v@s stream",
         "snapshot import stream v",
-        "snapshot policy create p --schedule yearly --keep-last 1",
-        "snapshot policy attach p nope",
-        "snapshot policy detach p v",
-        "snapshot policy delete nope",
+        "plan set p --rewind 49h",
+        "restore v @nope",
+        "plan delete nope",
         "dev up --nodes 4",
     ];
     for command in refused {
@@ -150,8 +149,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         assert_eq!(error["exit_code"].as_i64(), dry.status.code().map(i64::from));
     }
     let state = || -> Result<Vec<String>> {
-        let lists =
-            ["volume list", "snapshot list", "node list", "drive list", "snapshot policy list", "job list"];
+        let lists = ["volume list", "snapshot list", "node list", "drive list", "plan list", "job list"];
         let counts = lists.iter().map(|list| Ok(cluster.ctl(list)?.lines().count().to_string()));
         let members = cluster.json("status")?.list("metad/members")?.len().to_string();
         counts.chain([Ok(members), cluster.ctl("config get"), cluster.ctl("snapshot export v@s -")]).collect()
@@ -178,7 +176,9 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "snapshot delete v@s",
         "snapshot export v@s new",
         "snapshot import stream w",
-        "snapshot policy delete p",
+        "plan delete p",
+        "restore v @s",
+        "restore v @s --as w",
         &format!("load {} --log new", cluster.uri("n1", "v")),
     ] {
         assert!(cluster.ctl(&format!("--dry-run {command}"))?.starts_with("Would "), "{command}");

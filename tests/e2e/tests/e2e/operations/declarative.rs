@@ -20,7 +20,6 @@ volumes:
     size: 32MiB
     class: gold
     labels: {id: '007', tier: db}
-    policies: [nightly, weekly]
   lab/logs:
     size: 8M
     chunk_size: 16MiB
@@ -32,10 +31,10 @@ volumes:
 projects:
   lab: {quota: 1G, class: standard}
 classes:
-  gold: {pool: fast, copies: 1, iops: 20000, snapshot_policy: nightly}
-policies:
-  nightly: {schedules: ['30 2 29 2 *'], jitter: 10m, keep: {last: 2}}
-  weekly: {schedules: ['0 3 29 2 *'], keep: {last: 1}}
+  gold: {pool: fast, copies: 1, iops: 20000}
+plans:
+  nightly: {for: [class:gold], snapshots: {schedule: '30 2 29 2 *', keep: {last: 2}}}
+  weekly: {for: [project:lab], snapshots: {schedule: '0 3 29 2 *', keep: {last: 1}}}
 pools:
   fast:
     drives: ['n1:DRIVE']
@@ -82,11 +81,11 @@ fn apply_and_change(cluster: &Cluster, file: &str) -> Result<()> {
 
     // Neither a dry run nor a mistake in a late step changes anything.
     edit("125MB", "125")?;
-    cluster.refused("apply -f f.yaml", "E2701")?.mentions(&["f.yaml:11: "])?;
+    cluster.refused("apply -f f.yaml", "E2701")?.mentions(&["f.yaml:10: "])?;
     edit("", "")?;
-    assert_eq!(changes("--dry-run")?, 9);
+    assert_eq!(changes("--dry-run")?, 8);
     assert_eq!(cluster.ctl("config export")?, empty);
-    assert_eq!((changes("")?, changes("")?), (9, 0));
+    assert_eq!((changes("")?, changes("")?), (8, 0));
     assert_eq!(cluster.show("lab/db")?.string("pool/name")?, "fast");
     assert_eq!(
         cluster.json("volume show --properties lab/logs")?.string("properties/iops/source")?,
@@ -95,7 +94,7 @@ fn apply_and_change(cluster: &Cluster, file: &str) -> Result<()> {
 
     // The dry run checks a size against the quota that an earlier step sets.
     std::fs::write(cluster.path("f.yaml"), file.replace("quota: 1G", "quota: 50M").replacen("8M", "20M", 1))?;
-    cluster.refused("apply -f f.yaml --dry-run", "E2705")?.mentions(&["f.yaml:7: "])?;
+    cluster.refused("apply -f f.yaml --dry-run", "E2705")?.mentions(&["f.yaml:6: "])?;
     edit("8M", "4M")?;
     cluster.refused("apply -f f.yaml --yes", "E2721")?;
     edit("min_in_sync: 3", "min_in_sync: 1")?;
@@ -135,12 +134,7 @@ fn export_and_reproduce(cluster: &Cluster, drive: &str) -> Result<()> {
         cluster.ctl(&format!("volume delete {volume} --now --yes"))?;
         cluster.wait(&volume, "deleted")?;
     }
-    for command in [
-        "project delete lab",
-        "class delete gold",
-        "snapshot policy delete nightly",
-        "snapshot policy delete weekly",
-    ] {
+    for command in ["project delete lab", "class delete gold", "plan delete nightly", "plan delete weekly"] {
         eventually(60, || cluster.ctl(&format!("{command} --yes")))?;
     }
     cluster.ctl(&format!("drive set {drive} --pool default"))?;

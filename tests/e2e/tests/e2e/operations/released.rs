@@ -36,8 +36,7 @@ fn record(host: &Host) -> Result<()> {
         "volume create trashed --size 4MiB",
         "volume wait trashed --state healthy",
         "volume delete trashed --to-trash --yes",
-        "snapshot policy create daily --schedule daily --keep-last 2",
-        "snapshot policy attach daily clone",
+        "plan set daily --for guest:clone --snapshots daily --keep-snapshots last=2",
         "volume quota v --snapshots 5",
     ] {
         cluster.ctl(command)?;

@@ -20,12 +20,8 @@ fn settings_without_effect_are_refused_by_name() -> Result<()> {
         fs::write(cluster.path("f.yaml"), yaml)?;
         cluster.refused("apply -f f.yaml --yes", "E2720")?.mentions(keys)?;
     }
-    for command in [
-        "lifecycle rule set r --pattern tmp/** --age 7d --delete --yes",
-        "backup policy create p --volumes *.log --preset vm-30d",
-    ] {
-        cluster.refused(command, "error[E")?.mentions(&["cannot see the files"])?;
-    }
+    let command = "lifecycle rule set r --pattern tmp/** --age 7d --delete --yes";
+    cluster.refused(command, "error[E")?.mentions(&["cannot see the files"])?;
     cluster.destroy()
 }
 

@@ -28,13 +28,13 @@ fn a_backup_is_overdue_after_a_day_without_a_success() -> Result<()> {
     let cluster = site::start(1)?;
     cluster.create_volume("v", "1MiB")?;
     cluster.ctl("backup create v")?;
-    cluster.ctl("backup policy create p --volumes v --schedule hourly --keep-last 1 --freeze missing")?;
+    cluster.ctl("plan set p --for guest:v --backups hourly --keep-backups last=1 --hook freeze=missing")?;
     ensure!(!warns(&cluster, "BACKUP_OVERDUE")?);
     site::set_clocks(&cluster, "all", 1)?;
     // metad must warn by itself.
     cluster.kill("b1")?;
     wait_until("the warning", 60, || warns(&cluster, "BACKUP_OVERDUE"))?;
-    ensure!(cluster.json("backup policy show p")?["overdue"] == true);
+    ensure!(!cluster.json("plan list p")?.list("plans/0/problems")?.is_empty());
     cluster.destroy()
 }
 
@@ -47,11 +47,11 @@ fn a_wrong_clock_neither_deletes_nor_postpones() -> Result<()> {
     cluster.ctl("lifecycle rule set old --snapshots --age 90d --delete --yes")?;
     cluster.ctl("lifecycle rule set unused --age 90d --delete --yes")?;
     e2e::Run::run(
-        cluster.command("backup policy create p --volumes v --keep-last 50 --schedule").arg("* * * * *"),
+        cluster.command("plan set p --for guest:v --keep-backups last=50 --backups").arg("* * * * *"),
     )?;
     for daemons in ["b1", "all"] {
         site::set_clocks(&cluster, daemons, 100)?;
-        cluster.ctl("backup create --policy p")?;
+        cluster.ctl("backup create --plan p")?;
         ensure!(cluster.json("lifecycle run --dry-run")?.list("steps")?.is_empty());
         cluster.ctl("lifecycle run --yes")?;
         check(&cluster, "v@today", &vec![0; SIZE])?;
@@ -71,9 +71,9 @@ fn a_wrong_clock_neither_deletes_nor_postpones() -> Result<()> {
 fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     let first = site::start(1)?;
     let second = site::start_second(&first)?;
-    first.ctl("backup policy create p --volumes vm-* --schedule yearly --keep-last 2")?;
+    first.ctl("plan set p --for guest:vm-1 --for guest:vm-2 --backups yearly --keep-backups last=2")?;
     let run = |volume, byte| {
-        fill(&first, volume, &vec![byte; SIZE]).and_then(|()| first.ctl("backup create --policy p"))
+        fill(&first, volume, &vec![byte; SIZE]).and_then(|()| first.ctl("backup create --plan p"))
     };
     first.create_volume("vm-1", "1MiB")?;
     run("vm-1", 1)?;
@@ -81,23 +81,24 @@ fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     second.ctl("standby add vm-1 --interval 1s")?;
 
     first.ctl("volume rename vm-1 other")?;
-    ensure!(warns(&first, "BACKUP_UNCOVERED")?);
+    wait_until("the warning", 60, || warns(&first, "BACKUP_UNCOVERED"))?;
     first.ctl("backup restore other --as copy")?;
     check(&first, "copy", &vec![2; SIZE])?;
-    first.ctl("backup policy release other")?;
-    ensure!(!warns(&first, "BACKUP_UNCOVERED")?);
+    first.ctl("plan set exempt --for guest:other --rewind none")?;
+    wait_until("the warning to end", 60, || Ok(!warns(&first, "BACKUP_UNCOVERED")?))?;
     first.ctl("volume rename other vm-2")?;
     run("vm-2", 9)?;
     // The standby pins the backup that it holds, which would outlast the retention.
     second.ctl("standby sync vm-1")?;
-    first.ctl("volume recover vm-2 --from latest-backup --yes")?;
+    first.ctl("restore vm-2 latest-backup --yes")?;
     run("vm-2", 3)?;
     let old = backup_ids(&first, "vm-2")?;
     assert_eq!((old.len(), backup_ids(&first, "vm-1")?.len()), (2, 0), "one retention covers both names");
 
     first.ctl("volume delete vm-2 --yes")?;
     first.create_volume("vm-2", "1MiB")?;
-    first.refused("volume recover vm-2 --from latest-backup --yes", "E2858")?;
+    first.refused("restore vm-2 latest-backup --yes", "E2859")?;
+    first.refused(&format!("restore vm-2 {} --yes", old[1]), "E2860")?;
     (4..7).try_for_each(|byte| run("vm-2", byte).map(drop))?;
     let all = backup_ids(&first, "")?;
     ensure!(old.iter().all(|id| all.contains(id)), "the new volume has expired the backups of the old one");
@@ -132,7 +133,7 @@ fn a_volume_keeps_its_backups_if_its_recovery_is_cancelled_or_interrupted() -> R
     fill(&cluster, "v", damaged)?;
     cluster.ctl("repository set r --bwlimit 200KB/s")?;
     let start_recovery = || {
-        let command = cluster.command("volume recover v --from latest-backup --yes").start()?;
+        let command = cluster.command("restore v latest-backup --yes").start()?;
         let job = e2e::eventually(60, || {
             let jobs = cluster.json("job list")?;
             let job =
@@ -144,7 +145,7 @@ fn a_volume_keeps_its_backups_if_its_recovery_is_cancelled_or_interrupted() -> R
 
     let (command, job) = start_recovery()?;
     cluster.ctl(&format!("job cancel {job} --yes"))?;
-    command.wait()?.mentions(&["the job has not changed volume v"])?;
+    command.wait()?.mentions(&["the job has not changed v"])?;
     check(&cluster, "v", damaged)?;
     assert_eq!(backup_ids(&cluster, "v")?, backups);
 
@@ -202,8 +203,8 @@ fn restored_metadata_revives_no_job_and_pauses_deletions() -> Result<()> {
         cluster.create_volume(volume, "4MiB")?;
     }
     fill(&cluster, "v", &random_bytes(4 * SIZE))?;
-    cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 1")?;
-    cluster.ctl("backup create --policy p")?;
+    cluster.ctl("plan set p --for guest:v --backups yearly --keep-backups last=1")?;
+    cluster.ctl("backup create --plan p")?;
     cluster.ctl("lifecycle rule set unused --pattern idle --age 1s --delete --yes")?;
     cluster.ctl("repository set r --bwlimit 100KB/s")?;
     let unfinished = submit(&cluster, "backup restore v --as half --bwlimit 10KB/s")?;
@@ -219,11 +220,11 @@ fn restored_metadata_revives_no_job_and_pauses_deletions() -> Result<()> {
     check(&cluster, "whole", &vec![7; 4 * SIZE])?;
     assert_eq!(cluster.show("half")?.string("hold/kind")?, "restoring");
     ensure!(warns(&cluster, "DELETIONS_PAUSED")?);
-    cluster.ctl("backup create --policy p")?;
+    cluster.ctl("backup create --plan p")?;
     cluster.ctl("lifecycle run --yes")?;
     assert_eq!((backup_ids(&cluster, "v")?.len(), cluster.volumes()?.len()), (2, 4));
     let review = cluster.json("recovery review")?.strings("items", "object")?;
-    assert_eq!(review[..3], ["volume half", "backup policy p", "lifecycle rule unused"]);
+    assert_eq!(review[..3], ["volume half", "plan p", "lifecycle rule unused"]);
 
     cluster.ctl("volume delete half --yes")?;
     cluster.ctl("recovery resume --yes")?;

@@ -184,7 +184,7 @@ fn a_node_that_lacks_the_repository_or_a_hook_is_named() -> Result<()> {
         return prerequisites::skip("mount namespaces are not available");
     }
     let cluster = with_repository(Host::shared()?.cluster(3).start()?)?;
-    cluster.ctl("backup policy create p --volumes v --preset vm-30d --freeze absent")?;
+    cluster.ctl("plan set p --for guest:v --backups daily --keep-backups daily=30 --hook freeze=absent")?;
     wait_for_output(&cluster, "status", "n1, n2, n3 cannot use hook absent")?;
     std::fs::create_dir(cluster.path("empty"))?;
     cluster.program("cp").words("-a repo copy").run()?;

@@ -28,8 +28,9 @@ fn the_disks_of_a_vm_are_cloned_and_rewound_together() -> Result<()> {
     let disks = ["vm-1-disk-0", "vm-1-disk-1"];
     let old = random_bytes(1 << 20);
     let new = vec![7; 1 << 20];
+    cluster.ctl("plan set p --for guest:vm-1 --rewind 1h")?;
     for disk in disks {
-        cluster.ctl(&format!("volume create {disk} --size 1MiB --set rewind=1h"))?;
+        cluster.ctl(&format!("volume create {disk} --size 1MiB"))?;
         site::fill(&cluster, disk, &old)?;
     }
     let mut guest = site::open(&cluster, disks[0])?;
@@ -40,19 +41,21 @@ fn the_disks_of_a_vm_are_cloned_and_rewound_together() -> Result<()> {
     assert_eq!(cluster.show(disks[0])?.uint("rewind/used_bytes")?, MIB);
     ensure!(cluster.snapshots(disks[0])?.is_empty());
 
-    let rewind = format!("volume rewind vm-1-disk-1 --group --to {minute}");
+    let rewind = format!("restore vm-1 {minute} --yes");
     ensure!(cluster.ctl(&rewind).is_err(), "a volume was rewound under its guest");
-    cluster.refused("volume rewind vm-1-disk-1 --to 2020-01-01T00:00Z", "E1421")?;
-    cluster.ctl(&format!("{rewind} --as {{}}-old"))?;
+    cluster.refused("restore vm-1 2020-01-01T00:00Z --copy", "E1421")?;
+    cluster.ctl(&format!("{rewind} --as old"))?;
     guest.disconnect();
     let rewound = cluster.json(&rewind)?;
     for (index, disk) in disks.into_iter().enumerate() {
         site::check(&cluster, disk, &old)?;
-        site::check(&cluster, &format!("{disk}-old"), &old)?;
-        site::check(&cluster, rewound.string(&format!("previous/{index}"))?, &new)?;
+        site::check(&cluster, &format!("old-disk-{index}"), &old)?;
+        site::check(&cluster, &format!("{disk}{}", rewound.string("previous")?), &new)?;
     }
-    let output = cluster.ctl(&format!("volume rewind vm-1-disk-1 --to {minute}"))?;
-    ensure!(output.contains("in the same group: vm-1-disk-0."), "{output}");
+    // A disk's name restores only that disk.
+    cluster.ctl(&format!("restore vm-1-disk-1 {} --yes", rewound.string("previous")?))?;
+    site::check(&cluster, disks[0], &old)?;
+    site::check(&cluster, disks[1], &new)?;
     cluster.destroy()
 }
 
@@ -63,13 +66,14 @@ fn history_gives_way_to_a_write_and_the_trash_stays() -> Result<()> {
     cluster.create_volume("deleted", "1MiB")?;
     site::fill(&cluster, "deleted", &random_bytes(1 << 20))?;
     cluster.ctl("volume delete deleted --yes")?;
-    cluster.ctl("volume create v --size 270MiB --set rewind=1h")?;
+    cluster.ctl("plan set p --for guest:v --rewind 1h")?;
+    cluster.ctl("volume create v --size 270MiB")?;
     let run = |command: &str| qemu::io(&cluster.uri("n1", "v"), &[format!("{command} 0 270M")]);
     run("write -P 1")?;
     let minute = next_minute(&cluster, "v")?;
     run("write -P 2")?;
     run("read -P 2")?;
-    cluster.refused(&format!("volume rewind v --to {minute} --as old"), "E1421")?;
+    cluster.refused(&format!("restore v {minute} --as old"), "E1421")?;
     assert_eq!(cluster.json("volume list --trash")?.strings("volumes", "name")?, ["deleted"]);
     cluster.destroy()
 }
@@ -78,7 +82,8 @@ fn history_gives_way_to_a_write_and_the_trash_stays() -> Result<()> {
 #[ignore = "waits for the start of a minute"]
 fn a_small_history_outlasts_a_neighbour_that_fills_the_drive() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).shards(1).drive_size("256MiB").start()?;
-    cluster.ctl("volume create db --size 1MiB --set rewind=1h")?;
+    cluster.ctl("plan set p --for guest:db --rewind 1h")?;
+    cluster.ctl("volume create db --size 1MiB")?;
     cluster.create_volume("scratch", "512MiB")?;
     site::fill(&cluster, "db", &random_bytes(1 << 20))?;
     next_minute(&cluster, "db")?;

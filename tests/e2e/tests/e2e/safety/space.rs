@@ -76,10 +76,13 @@ fn backups_leave_the_snapshot_quota_to_the_user_and_restores_respect_quotas() ->
     cluster.ctl("project create lab max_snapshots=2 quota=16MiB")?;
     cluster.create_volume("lab/v", "8MiB")?;
     cluster.create_volume("lab/w", "8MiB")?;
-    cluster.ctl("backup policy create p --volumes lab/* --group --schedule yearly --keep-last 5")?;
+    for disk in ["lab/v", "lab/w"] {
+        cluster.ctl(&format!("volume label {disk} guest=shop"))?;
+    }
+    cluster.ctl("plan set p --for project:lab --backups yearly --keep-backups last=5")?;
     for name in ["first", "second"] {
         cluster.ctl(&format!("snapshot create lab/v@{name}"))?;
-        cluster.ctl("backup create --policy p")?;
+        cluster.ctl("backup create --plan p")?;
     }
     cluster.refused("snapshot create lab/v@third", "E2707")?;
     cluster.refused("backup restore lab/v --as lab/back --dry-run", "E2705")?;

@@ -4,11 +4,11 @@ use super::guest::Capture;
 use super::{DATABASES, Site};
 use anyhow::{Context, Result, ensure};
 use client::control::{Control, Rpc};
-use client::v1::{ListPoliciesRequest, MinuteRange, ShowVolumeRequest};
+use client::v1::{ListSnapshotsRequest, MinuteRange, ShowVolumeRequest};
 use e2e::clock::{Clock, MINUTE_MS};
 use e2e::site::TIMEOUT_SECS;
-use e2e::{Cluster, Json};
-use std::collections::BTreeMap;
+use e2e::{Cluster, Json, eventually, wait_until};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
@@ -20,6 +20,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// The uptime follows the date in steps of this size, because each costs a wait for heartbeats. With longer steps, the
 /// cluster would see jumps of the date, and pause retention.
 const CATCH_UP_MS: u64 = 5 * MINUTE_MS;
+/// A plan delays the snapshots of each guest by less than this.
+const SPREAD_MS: u64 = 15 * MINUTE_MS;
 /// A minute that has not been recorded this long after its start stays a gap.
 const RECORDED_WITHIN_MS: u64 = 20_000;
 /// One of the idle guests writes at this interval, so each does about every three hours.
@@ -79,26 +81,32 @@ impl<'a> Calendar<'a> {
         })
     }
 
-    /// Lets policies snapshot the busy disks every hour and the others every day. Rewind is still off, because none of
+    /// Lets plans snapshot the busy guests every hour and the others every day. Rewind is still off, because none of
     /// these days' minutes would remain.
     pub fn pass_hours(&mut self, site: &mut Site) -> Result<()> {
-        let names = Vec::from_iter(site.layouts().map(|layout| layout.disk.name.as_str()));
-        let (busy, idle) = names.split_at(1 + DATABASES);
-        for (name, kept, disks) in
-            [("hourly", self.age.kept_hours, busy), ("daily", self.age.kept_hours / 24, idle)]
-        {
-            site.cluster
-                .ctl(&format!("snapshot policy create {name} --schedule {name} --keep-{name} {kept}"))?;
-            site.cluster.ctl(&format!("snapshot policy attach {name} {}", disks.join(" ")))?;
+        for (name, kept) in [("hourly", self.age.kept_hours), ("daily", self.age.kept_hours / 24)] {
+            let disks = disks_under(site, name);
+            let targets =
+                BTreeSet::from_iter(disks.iter().map(|disk| format!("--for=guest:{}", guest_of(disk))));
+            let targets = Vec::from_iter(targets).join(" ");
+            site.cluster.ctl(&format!(
+                "plan set {name} {targets} --snapshots {name} --keep-snapshots {name}={kept}"
+            ))?;
+            for disk in &disks {
+                wait_until("the plan to apply", TIMEOUT_SECS, || {
+                    Ok(site.cluster.show(disk)?["plan"] == name)
+                })?;
+            }
         }
         for hour in 0..self.age.hours() {
             site.commit(None)?;
             write_to_idle_disk(site, hour)?;
             let (capture, hour_ms) = site.record.capture(|| {
-                // From a midnight on, both policies have a last run to wait for.
+                // From a midnight on, both plans have a last run to wait for.
                 let hour_ms = self.clock.skip_to_next(if hour == 0 { DAY_MS } else { HOUR_MS })?;
+                self.clock.skip_to_next(SPREAD_MS)?;
                 self.clock.catch_up();
-                self.wait_for_policies(hour_ms).map(|()| hour_ms)
+                self.wait_for_snapshots(site, hour_ms).map(|()| hour_ms)
             })?;
             self.hours.insert(hour_ms, capture);
             if hour_ms.is_multiple_of(DAY_MS) {
@@ -110,9 +118,11 @@ impl<'a> Calendar<'a> {
 
     /// Turns rewind on, and passes more minutes than it keeps.
     pub fn pass_minutes(&mut self, site: &mut Site) -> Result<()> {
+        for name in ["hourly", "daily"] {
+            site.cluster.ctl(&format!("plan set {name} --rewind {}m", self.age.kept_minutes))?;
+        }
         for layout in site.layouts() {
-            site.cluster
-                .ctl(&format!("volume set {} rewind={}m", layout.disk.name, self.age.kept_minutes))?;
+            eventually(TIMEOUT_SECS, || self.ranges(&layout.disk.name))?;
         }
         for minute in 0..self.age.minutes() {
             site.commit(None)?;
@@ -123,7 +133,7 @@ impl<'a> Calendar<'a> {
                 if minute_ms.is_multiple_of(CATCH_UP_MS) {
                     self.clock.catch_up();
                 }
-                self.wait_for_policies(minute_ms)?;
+                self.wait_for_snapshots(site, minute_ms - SPREAD_MS)?;
                 self.wait_for_points(site, minute_ms, None)
             })?;
             if let Some(minute_ms) = recorded {
@@ -208,23 +218,27 @@ impl<'a> Calendar<'a> {
         Ok(())
     }
 
-    /// Waits until every snapshot that is due at `date_ms` is sealed.
-    fn wait_for_policies(&self, date_ms: u64) -> Result<()> {
+    /// Waits until every snapshot of the slot at `date_ms` is sealed.
+    fn wait_for_snapshots(&self, site: &Site, date_ms: u64) -> Result<()> {
         let started = Instant::now();
         for (name, period_ms) in [("hourly", HOUR_MS), ("daily", DAY_MS)] {
             if !date_ms.is_multiple_of(period_ms) {
                 continue;
             }
-            loop {
-                let request = ListPoliciesRequest { name: name.into() };
-                let listed = self.runtime.block_on(self.control.call(request, Rpc::list_policies))?;
-                let mut volumes = listed.policies.iter().flat_map(|policy| &policy.volumes);
-                let Some(late) = volumes.find(|volume| volume.last_run_ms < Some(date_ms)) else { break };
-                ensure!(started.elapsed().as_secs() < TIMEOUT_SECS, "the policy {name} is stuck: {late:?}");
-                std::thread::sleep(POLL_INTERVAL);
+            for disk in disks_under(site, name) {
+                while !self.has_snapshot(&disk, name, date_ms)? {
+                    ensure!(started.elapsed().as_secs() < TIMEOUT_SECS, "the plan {name} is stuck at {disk}");
+                    std::thread::sleep(POLL_INTERVAL);
+                }
             }
         }
         Ok(())
+    }
+
+    fn has_snapshot(&self, volume: &str, plan: &str, since_ms: u64) -> Result<bool> {
+        let request = ListSnapshotsRequest { volume: volume.into(), ..Default::default() };
+        let listed = self.runtime.block_on(self.control.call(request, Rpc::list_snapshots))?;
+        Ok(listed.snapshots.iter().any(|one| one.policy == plan && one.sealed && one.created_ms >= since_ms))
     }
 
     /// Waits until all disks outside the node `down` have the minute, and returns it. Returns `None` for a gap.
@@ -258,6 +272,17 @@ impl<'a> Calendar<'a> {
             .with_context(|| format!("{volume} has no rewind"))?
             .ranges)
     }
+}
+
+fn guest_of(disk: &str) -> &str {
+    disk.split_once("-disk-").map_or(disk, |(guest, _)| guest)
+}
+
+/// Returns the disks of the plan `hourly` or `daily`. The first has the guests with a busy disk.
+fn disks_under(site: &Site, plan: &str) -> Vec<String> {
+    let busy = Vec::from_iter(site.layouts().take(1 + DATABASES).map(|layout| guest_of(&layout.disk.name)));
+    let disks = site.layouts().map(|layout| layout.disk.name.clone());
+    disks.filter(|disk| busy.contains(&guest_of(disk)) == (plan == "hourly")).collect()
 }
 
 /// Lets the idle guests write in turn, and returns the index of the one that did.

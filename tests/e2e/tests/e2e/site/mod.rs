@@ -60,11 +60,7 @@ impl Site<'_, '_> {
 
     /// Reads a past minute of a disk through `node`, for the oracle.
     fn sample_minute(&self, layout: &Layout, minute_ms: u64, capture: Capture, node: &str) -> Result<()> {
-        self.cluster.ctl(&format!(
-            "volume rewind {} --to {} --as past",
-            layout.disk.name,
-            format_minute(minute_ms)
-        ))?;
+        self.cluster.ctl(&format!("restore {} {} --as past", layout.disk.name, format_minute(minute_ms)))?;
         self.record.sample(capture, layout, &self.cluster.uri(node, "past"))?;
         self.erase("past")
     }
@@ -85,7 +81,7 @@ fn chosen_percent() -> Result<u64> {
         .context("BLOCKD_SITE_PERCENT must be a number from 5 to 100")
 }
 
-/// Returns fewer and smaller disks. The first twelve always stay, because they form the rewind groups.
+/// Returns fewer and smaller disks. The first twelve always stay, because they form the guests with two disks.
 fn scaled_disks(percent: u64) -> Vec<Disk> {
     let kept = site::disks().into_iter().zip(0..12 + 36 * percent / 100);
     kept.map(|(disk, _)| Disk { gib: disk.gib * percent / 100, ..disk }).collect()

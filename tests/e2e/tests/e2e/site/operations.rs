@@ -158,7 +158,7 @@ pub fn rewind(site: &mut Site, calendar: &Calendar) -> Result<()> {
     let mut members = Vec::from_iter(site.guests.extract_if(.., is_member));
     members.iter_mut().try_for_each(|guest| guest.detach(site.cluster))?;
     let (minute_ms, capture) = calendar.old_minute()?;
-    site.cluster.ctl(&format!("volume rewind {DATABASE} --group --to {} --yes", format_minute(minute_ms)))?;
+    site.cluster.ctl(&format!("restore vm-100 {} --yes", format_minute(minute_ms)))?;
     for Guest { layout, .. } in &members {
         site.record.sample(capture, layout, &site.cluster.uri("n1", &layout.disk.name))?;
     }

@@ -89,8 +89,8 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
     for command in [
         "snapshot create web@s",
         "volume clone web@s clone",
-        "snapshot policy create p --schedule yearly --keep-last 1",
-        "snapshot policy attach p web",
+        "volume label web guest=site",
+        "plan set p --for guest:site --snapshots yearly --keep-snapshots last=1",
         &format!("volume rename web {long}"),
         "volume create web --size 1MiB",
         "volume delete web --yes",
@@ -100,7 +100,7 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
     ] {
         cluster.ctl(command)?;
     }
-    assert_eq!(cluster.show(&long)?.string("policies/0")?, "p");
+    assert_eq!(cluster.show(&long)?.string("plan")?, "p");
     let clone = cluster.show("clone")?;
     assert_eq!((clone.string("parent/name")?, clone.string("parent/snapshot")?), (&*long, "s"));
     io(&cluster, "web", &["write -P 7 0 4096"])?;

@@ -86,16 +86,14 @@ pub fn create_volumes(admin: &Host) -> Result<()> {
     ctl(admin, "volume clone template@base clone").map(drop)
 }
 
-pub fn create_policies(admin: &Host) -> Result<()> {
+pub fn set_plans(admin: &Host) -> Result<()> {
     ctl(admin, USUAL_SCRUB)?;
-    ctl(admin, "snapshot policy create often --schedule '* * * * *' --keep-last 2")?;
-    ctl(admin, &format!("snapshot policy attach often {}", BUSY_VOLUMES.join(" ")))?;
     ctl(admin, "repository add nas /nas/repository")?;
-    ctl(
-        admin,
-        "backup policy create often --volumes secret --volumes db --schedule '*/2 * * * *' --keep-last 2",
-    )?;
-    ctl(admin, "backup create --policy often").map(drop)
+    let snapshots = "--snapshots '* * * * *' --keep-snapshots last=2";
+    ctl(admin, &format!("plan set local --for guest:plain --for guest:clone --for guest:pair {snapshots}"))?;
+    let backups = "--backups '*/2 * * * *' --keep-backups last=2";
+    ctl(admin, &format!("plan set full --for guest:secret --for guest:db {snapshots} {backups}"))?;
+    ctl(admin, "backup create --plan full").map(drop)
 }
 
 /// Upgrades one host by hand, so that its restart falls between two faults.
@@ -120,8 +118,8 @@ pub fn finish_upgrade(admin: &Host) -> Result<()> {
         ensure!(has_risen, "the feature level has not risen: {versions}");
         Ok(())
     })?;
-    for volume in BUSY_VOLUMES {
-        ctl(admin, &format!("volume set {volume} rewind=5m"))?;
+    for plan in ["local", "full"] {
+        ctl(admin, &format!("plan set {plan} --rewind 5m"))?;
     }
     // A read cache of the default size may take the whole run to fill, which looks like a leak.
     ctl(admin, "cache set --size 4MiB")?;

@@ -20,7 +20,7 @@ pub fn check_snapshot(admin: &Host, writer: &Writer) -> Result<()> {
     let (snapshot, time) = patiently(|| {
         let listed = ctl(admin, &format!("snapshot list {}", writer.volume))?;
         let all = listed.list("snapshots")?.iter();
-        newest(all.filter(|one| one["policy"] == "often" && one["sealed"] == true), "created_ms")
+        newest(all.filter(|one| one["purpose"] == "scheduled" && one["sealed"] == true), "created_ms")
     })?;
     let command = format!("volume clone {} copy", snapshot.string("name")?);
     check_copy(admin, writer, &command, time..time + SEAL_MS)
@@ -33,12 +33,7 @@ pub fn check_rewind(admin: &Host, writer: &Writer) -> Result<()> {
         newest(shown.list("rewind/ranges")?.iter(), "last_ms")
     })?;
     let minute = admin.sh(&format!("date -u -d @{} +%FT%RZ", time / 1000))?;
-    check_copy(
-        admin,
-        writer,
-        &format!("volume rewind {volume} --to {minute} --as copy"),
-        time..time + REWIND_MS,
-    )
+    check_copy(admin, writer, &format!("restore {volume} {minute} --as copy"), time..time + REWIND_MS)
 }
 
 pub fn check_backup(admin: &Host) -> Result<()> {

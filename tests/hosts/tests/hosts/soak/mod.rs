@@ -67,7 +67,7 @@ impl Soak<'_> {
         cluster::create_volumes(&self.hosts[0])?;
         WRITERS.iter().try_for_each(|writer| writer.start(&self.hosts[writer.host]))?;
         self.database.create(&self.hosts[database::HOST])?;
-        cluster::create_policies(&self.hosts[0])?;
+        cluster::set_plans(&self.hosts[0])?;
 
         let mut plan = Plan::new(seed);
         let start = Instant::now();
@@ -132,7 +132,7 @@ impl Soak<'_> {
         let admin = &self.hosts[0];
         let writer = &WRITERS[usize::try_from(turn / 4)? % WRITERS.len()];
         match (turn % 4, self.old_hosts) {
-            // The backup commands need a leader of their own release. The policy runs in any case.
+            // The backup commands need a leader of their own release. The plan runs in any case.
             (0, 0 | HOSTS) => copies::check_backup(admin),
             (1, 0) => copies::check_rewind(admin, writer),
             (2, _) => {

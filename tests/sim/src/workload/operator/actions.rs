@@ -342,13 +342,13 @@ impl World {
         };
         let mut request = Request::new(rpc::RollbackVolume, message);
         if let Some(id) = safety {
-            // A recovery takes the same steps as a job, which outlives the leader, and then verifies the volume.
+            // A restore takes the same steps as a job, which outlives the leader.
             if (id.0 >> 96).is_multiple_of(2) {
                 let name = self.volumes[v].name.clone();
-                let from = format!("{name}@{}", row.name);
+                let point = format!("@{}", row.name);
                 request = Request::new(
-                    rpc::RecoverVolume,
-                    v1::RecoverVolumeRequest { name, from, ..Default::default() },
+                    rpc::RestoreGuest,
+                    v1::RestoreGuestRequest { name, point, ..Default::default() },
                 );
             }
             request = self.with_safety_snapshot(request, id);

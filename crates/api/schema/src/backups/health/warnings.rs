@@ -4,6 +4,7 @@
 //! describes the oldest case, and counts the others.
 
 use super::{Overdue, TierUsage};
+use crate::backups::plan_of_policy;
 use crate::backups::state::{BackupState, Task};
 use crate::rows::{ColdState, ColdVolume, DrillResult, Need, NeedKind, RepositoryStatus, Standby};
 use crate::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
@@ -40,13 +41,13 @@ fn summarize(cases: impl Iterator<Item = HealthCheck>) -> Option<HealthCheck> {
 }
 
 fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> HealthCheck {
-    let policy = overdue.policy;
+    let plan = plan_of_policy(overdue.policy);
     let due = format_date(overdue.due_ms);
     let text = match overdue.volume {
-        Some(volume) => format!("The {noun} of volume {volume} by policy {policy} was due at {due}"),
-        None => format!("Policy {policy} has not started the {noun}s that were due at {due}"),
+        Some(volume) => format!("The {noun} of volume {volume} by plan {plan} was due at {due}"),
+        None => format!("Plan {plan} has not started the {noun}s that were due at {due}"),
     };
-    HealthCheck::warning(code, text, format!("blockctl backup policy show {policy}; blockctl job list"))
+    HealthCheck::warning(code, text, format!("blockctl plan list {plan}; blockctl job list"))
         .since(overdue.due_ms)
 }
 

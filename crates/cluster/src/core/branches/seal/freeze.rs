@@ -101,6 +101,7 @@ impl Round {
 #[derive(Debug)]
 struct Listener {
     seen: Time,
+    is_agent: bool,
     /// The request that is held back, and the round that it names.
     held: Option<(Token, u64)>,
 }
@@ -152,7 +153,8 @@ impl Core {
         {
             round.on_report(request.state());
         }
-        self.freezes.listeners.insert(key, Listener { seen: self.now, held: Some((token, request.round)) });
+        let held = Some((token, request.round));
+        self.freezes.listeners.insert(key, Listener { seen: self.now, is_agent: request.is_agent, held });
         let may_wait = request.volume_id != 0 && request.state() != FreezeState::Freezing;
         if !may_wait || self.freezes.order(key) != request.round {
             self.send_order(key);
@@ -176,8 +178,9 @@ impl Core {
         }
         let listeners = &self.freezes.listeners;
         let Some(publication) = state.publication(volume) else {
-            let latest =
-                listeners.range((volume, 0)..=(volume, u64::MAX)).max_by_key(|(_, listener)| listener.seen);
+            let latest = listeners
+                .range((volume, 0)..=(volume, u64::MAX))
+                .max_by_key(|(_, listener)| (listener.is_agent, listener.seen));
             return latest.map(|(key, _)| key.1);
         };
         let mapping = publication.claim?.mapping;

@@ -17,11 +17,11 @@ use schema::{rpc, v1};
 
 const SAFETY: &str = "previous";
 
-/// Returns a cluster with the volume `lab/v`, an ordinary and a safety snapshot of it, and a rewind window.
+/// Returns a cluster with the volume `lab/v`, and an ordinary and a safety snapshot of it.
 fn site() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.define(Owner::Project, "lab", "").unwrap();
-    fleet.create_with("lab/v", 8, "rewind=1h").unwrap();
+    fleet.create_with("lab/v", 8, "").unwrap();
     fleet.code(snapshot_request("lab/v", "s")).unwrap();
     fleet.code(snapshot_request_for("lab/v", SAFETY, v1::SnapshotPurpose::Safety)).unwrap();
     fleet
@@ -75,14 +75,8 @@ fn update_project(pairs: &str) -> Request {
 }
 
 #[test]
-fn a_change_that_can_shorten_a_rewind_history_needs_a_fresh_login() {
-    let requests = [
-        configure_request("lab/v", "rewind=none"),
-        configure_request("lab/v", "class=standard"),
-        rename_request("lab/v", "v"),
-        update_project("rewind=5m"),
-        update_project("quota=1MiB"),
-    ];
+fn a_change_of_a_quota_needs_a_fresh_login() {
+    let requests = [update_project("quota=1MiB")];
     assert_refused(admin_with_old_login(), &requests, ErrorCode::FRESH_LOGIN_REQUIRED);
 }
 

@@ -3,9 +3,10 @@
 use crate::AdminRefusal;
 use crate::testing::done;
 use crate::testing::fleet::Fleet;
+use crate::testing::plans::snapshot_plan;
 use crate::testing::requests::{
-    attach_policy_request, delete_request, delete_snapshot_request, policy_request, snapshot_message,
-    snapshot_name, snapshot_request, takeover_request,
+    delete_request, delete_snapshot_request, snapshot_message, snapshot_name, snapshot_request,
+    takeover_request,
 };
 use errors::ErrorCode;
 use proto::{NodeId, Span};
@@ -30,8 +31,7 @@ fn boot_with_clock(fleet: &mut Fleet, clock_ahead_ms: u64, run_minutes: u64) {
 }
 
 fn attach_policy(fleet: &mut Fleet) {
-    fleet.admin(policy_request("p", "*/10 * * * *", 0, 2)).expect("valid");
-    fleet.admin(attach_policy_request("p", "v")).expect("attached");
+    fleet.set_plan(snapshot_plan("p", "guest:v", "*/10 * * * *", 2));
 }
 
 /// Returns the slots of the scheduled snapshots, in the order of creation.

@@ -3,7 +3,8 @@
 
 use crate::stored::DriveFill;
 use crate::testing::fleet::{Fleet, drive};
-use crate::testing::requests::{attach_policy_request, policy_request, setting_request};
+use crate::testing::plans::snapshot_plan;
+use crate::testing::requests::setting_request;
 use proto::control::WatchUpdate;
 use proto::{NodeId, Span};
 use schema::rpc;
@@ -87,20 +88,20 @@ fn nodes_receive_the_full_threshold() {
 #[test]
 fn a_full_drive_blocks_policy_snapshots_and_the_reason_is_shown() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
-    fleet.admin(policy_request("p", "*/5 * * * *", 0, 3)).expect("creation succeeds");
-    fleet.admin(attach_policy_request("p", "v")).expect("attached");
+    fleet.set_plan(snapshot_plan("p", "guest:v", "*/5 * * * *", 3));
     fleet.used.insert(NodeId(2), 96 * PERCENT);
     fleet.run(Span::secs(10 * 60));
     assert!(fleet.state.snapshots().is_empty());
     let waits = format!("drive {} is full", drive(2));
-    let shown = fleet.read(rpc::ListPolicies).policies;
-    assert_eq!((shown[0].volumes[0].late, &shown[0].volumes[0].late_reason), (true, &waits));
+    let shown = fleet.read(rpc::ListPlans).plans.remove(0);
+    assert_eq!(shown.problems, [format!("The snapshot of v is late: {waits}")]);
+    assert_eq!(shown.late_volumes, ["v"]);
     fleet.run(Span::secs(10 * 60));
     let late = checks(&mut fleet)
         .into_iter()
         .find(|c| c.1 == "POLICY_LATE")
         .expect("the overdue policy is reported");
-    assert_eq!(late.2, "Policy p is overdue on volume v");
+    assert_eq!(late.2, "Plan p is overdue on volume v");
     fleet.used.insert(NodeId(2), 50 * PERCENT);
     fleet.run(Span::secs(70));
     assert_eq!(fleet.state.snapshots().len(), 1);

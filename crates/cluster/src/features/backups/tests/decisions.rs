@@ -2,9 +2,8 @@
 
 use crate::features::backups::backup_state;
 use crate::testing::fleet::{Fleet, user};
-use crate::testing::requests::{
-    backup_request, balance_request, cancel_request, parse_pairs, policy_request, row_request,
-};
+use crate::testing::plans::{backup_plan, plan_request, snapshot_plan};
+use crate::testing::requests::{backup_request, balance_request, cancel_request, row_request};
 use crate::testing::{message_of, task_op};
 use crate::{AdminRefusal, Caller, MetaState, Request, Token};
 use errors::ErrorCode;
@@ -43,13 +42,7 @@ fn jobs_of(fleet: &mut Fleet, token: Token) -> Result<Vec<u64>, ErrorCode> {
 }
 
 fn policy(schedule: &str) -> Request {
-    let spec = v1::BackupPolicySpec {
-        name: "p".into(),
-        volumes: vec!["*".into()],
-        schedule: schedule.into(),
-        ..Default::default()
-    };
-    Request::new(rpc::SetBackupPolicy, v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() })
+    plan_request(backup_plan("p", "cluster", schedule, 9))
 }
 
 pub(super) fn named(name: &str) -> v1::NameRequest {
@@ -91,7 +84,7 @@ fn all_jobs_have_distinct_ids() {
 #[test]
 fn a_policy_waits_for_a_trusted_clock_and_its_runs_do_not_pile_up() {
     let mut fleet = fleet();
-    assert_eq!(change(&mut fleet, 1, policy("never")), Err(ErrorCode::USAGE));
+    assert_eq!(change(&mut fleet, 1, policy("never")), Err(ErrorCode::INVALID_PLAN));
     // The fleet starts near the date 0, and the nodes' clocks cannot show an earlier one.
     fleet.clock_ahead_ms = 600_000;
     fleet.behind_ms = 600_000;
@@ -113,8 +106,8 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
     let mut fleet = fleet();
     change(&mut fleet, 1, policy("yearly")).unwrap();
     let volumes = (0..1700).map(|number| format!("v{number}")).collect();
-    let run = PolicyStatus { volumes, unsubmitted: 1700, ..Default::default() };
-    fleet.admin(row_request("p", &run)).unwrap();
+    let run = PolicyStatus { volumes, unsubmitted: 1700 };
+    fleet.admin(row_request("p.r", &run)).unwrap();
     fleet.until("the first tasks", 10, |fleet| !pending(fleet).is_empty());
     fleet.change_leader();
     fleet.run(Span::secs(10));
@@ -124,20 +117,14 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
 #[test]
 fn a_drill_that_is_dated_in_the_future_suppresses_no_later_one() {
     let mut fleet = fleet();
-    let spec = v1::BackupPolicySpec {
-        name: "p".into(),
-        volumes: vec!["v".into()],
-        schedule: "yearly".into(),
-        drill_schedule: Some("* * * * *".into()),
-        ..Default::default()
-    };
-    let request = v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() };
-    change(&mut fleet, 1, Request::new(rpc::SetBackupPolicy, request)).unwrap();
+    let mut spec = backup_plan("p", "guest:v", "yearly", 9);
+    spec.backups[0].test_schedule = Some("* * * * *".into());
+    fleet.set_plan(spec);
     let last = Some(CatalogEntry::default());
     let status = VolumeStatus { repository: "r".into(), volume: "v".into(), last, ..Default::default() };
     fleet.admin(row_request(&volume_record_name("r", "v"), &status)).unwrap();
     let run = PolicyStatus { volumes: vec!["v".into()], ..Default::default() };
-    fleet.admin(row_request("p", &run)).unwrap();
+    fleet.admin(row_request("p.r", &run)).unwrap();
     let drill = |fleet: &Fleet| {
         fleet.state.pending_jobs().find(|job| job.kind() == v1::JobKind::Drill).map(|job| job.id)
     };
@@ -162,7 +149,7 @@ fn the_disks_of_a_guest_share_one_job_however_the_backup_is_started() {
     let volumes = disks.into_iter().chain(["v"]).map(String::from).collect();
     for calls in [
         vec![policy("* * * * *")],
-        vec![policy("yearly"), Request::new(rpc::RunBackupPolicy, named("p"))],
+        vec![policy("yearly"), Request::new(rpc::RunPlan, named("p"))],
         vec![Request::new(rpc::StartBackup, v1::StartBackupRequest { volumes, ..Default::default() })],
     ] {
         let mut fleet = fleet();
@@ -186,8 +173,8 @@ fn a_run_that_exceeds_one_command_divides_no_guest() {
         fleet.ready(disk, 1);
         volumes[position] = disk.into();
     }
-    let run = PolicyStatus { volumes, unsubmitted: 700, ..Default::default() };
-    fleet.admin(row_request("p", &run)).unwrap();
+    let run = PolicyStatus { volumes, unsubmitted: 700 };
+    fleet.admin(row_request("p.r", &run)).unwrap();
     fleet.run(Span::secs(10));
     let groups = pending_groups(&fleet);
     assert_eq!(groups.len(), 699);
@@ -269,37 +256,8 @@ fn a_schedule_with_a_time_zone_is_stored() {
     let mut fleet = fleet();
     let schedule = "daily Europe/Berlin";
     change(&mut fleet, 2, policy(schedule)).unwrap();
-    fleet.admin(policy_request("p", schedule, 0, 1)).unwrap();
+    fleet.set_plan(snapshot_plan("q", "guest:v", schedule, 1));
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
-}
-
-#[test]
-fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
-    let mut fleet = fleet();
-    fleet.ready("pvc-1", 1);
-    let spec = v1::BackupPolicySpec {
-        name: "p".into(),
-        selector: Some("kubernetes.namespace=shop".into()),
-        schedule: "0 2 * * *".into(),
-        ..Default::default()
-    };
-    let create = Request::new(
-        rpc::SetBackupPolicy,
-        v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() },
-    );
-    assert_eq!(change(&mut fleet, 1, create.clone()), Err(ErrorCode::USAGE));
-    let config =
-        Some(v1::VolumeConfig { labels: parse_pairs("kubernetes.namespace=blog"), ..Default::default() });
-    let label = v1::SetVolumeRequest { name: "pvc-1".into(), config, ..Default::default() };
-    fleet.call(rpc::SetVolume, label).unwrap();
-    change(&mut fleet, 2, create).unwrap();
-
-    // A later volume may lack the labels too.
-    let code = "BACKUP_UNCOVERED".to_owned();
-    assert!(!fleet.health_codes().contains(&code));
-    fleet.ready("pvc-2", 1);
-    assert!(fleet.health_codes().contains(&code));
-    assert!(fleet.read(rpc::ListBackupPolicies).policies[0].selected.is_empty());
 }
 
 /// Makes both calls before any command is committed.

@@ -5,9 +5,8 @@ use crate::MetaState;
 use crate::features::backups::{affects_shared_schedules, backup_state, shared_schedules};
 use crate::stored::{BackupChange, StartLifecycle};
 use crate::testing::fleet::Fleet;
-use crate::testing::requests::{
-    attach_policy_request, cancel_request, commit_request, policy_request, row_request,
-};
+use crate::testing::plans::{backup_plan, snapshot_plan};
+use crate::testing::requests::{cancel_request, commit_request, row_request};
 use proto::Span;
 use schedule::calendar::{DAY, HOUR, MINUTE};
 use schema::backups::state::SharedRow;
@@ -18,19 +17,10 @@ use schema::rows::{
 use schema::v1::JobKind;
 use schema::{rpc, v1};
 
-fn spec(name: &str, schedule: &str, drills: Option<&str>) -> v1::BackupPolicySpec {
-    v1::BackupPolicySpec {
-        name: name.into(),
-        volumes: vec!["*".into()],
-        schedule: schedule.into(),
-        drill_schedule: drills.map(String::from),
-        ..Default::default()
-    }
-}
-
-fn set_policy(fleet: &mut Fleet, spec: v1::BackupPolicySpec) {
-    let request = v1::SetBackupPolicyRequest { spec: Some(spec), replace: true, ..Default::default() };
-    fleet.call(rpc::SetBackupPolicy, request).unwrap();
+fn spec(name: &str, schedule: &str, drills: Option<&str>) -> v1::PlanSpec {
+    let mut spec = backup_plan(name, "cluster", schedule, 30);
+    spec.backups[0].test_schedule = drills.map(String::from);
+    spec
 }
 
 /// Sets all clocks forward, and runs until the scheduler must have noticed.
@@ -60,7 +50,8 @@ fn claims(fleet: &Fleet) -> Vec<BackupChange> {
 fn twenty_policies() -> Fleet {
     let mut fleet = fleet();
     for number in 0..20 {
-        set_policy(&mut fleet, spec(&format!("p{number}"), "2 * * * *", None));
+        fleet.create(&format!("v{number}"), 1);
+        fleet.set_plan(backup_plan(&format!("p{number}"), &format!("guest:v{number}"), "2 * * * *", 9));
     }
     fleet
 }
@@ -101,10 +92,10 @@ fn a_project_cannot_join_the_group_of_another() {
     }
     for name in ["ci/a", "ci/b", "prod/db", "prod/wal"] {
         fleet.ready(name, 1);
+        fleet.set_labels(name, "guest=shop");
     }
-    let volumes = vec!["ci/*".into(), "prod/*".into()];
-    set_policy(&mut fleet, v1::BackupPolicySpec { group: true, volumes, ..spec("p", "yearly", None) });
-    fleet.call(rpc::RunBackupPolicy, named("p")).unwrap();
+    fleet.set_plan(backup_plan("p", "project:ci project:prod", "yearly", 30));
+    fleet.call(rpc::RunPlan, named("p")).unwrap();
     let state = backup_state(&fleet.state);
     let groups = state.pending_tasks().map(|task| task.work.volumes().join(" "));
     assert_eq!(Vec::from_iter(groups.filter(|names| !names.is_empty())), ["ci/a ci/b", "prod/db prod/wal"]);
@@ -113,7 +104,7 @@ fn a_project_cannot_join_the_group_of_another() {
 #[test]
 fn a_slot_is_claimed_only_once() {
     let mut fleet = fleet();
-    set_policy(&mut fleet, spec("p", "hourly", None));
+    fleet.set_plan(spec("p", "hourly", None));
     skip(&mut fleet, HOUR);
     let repeated = BackupChange { slot: claims(&fleet).remove(0).slot, ..Default::default() };
     assert!(matches!(fleet.submit(repeated), Err(crate::AdminRefusal::Changed { .. })));
@@ -122,26 +113,28 @@ fn a_slot_is_claimed_only_once() {
 #[test]
 fn runs_that_lacked_a_daemon_are_made_up_for_once() {
     let mut fleet = fleet();
-    set_policy(&mut fleet, spec("p", "hourly", None));
+    fleet.set_plan(spec("p", "hourly", None));
     fleet.admin(row_request("node-1", &DaemonStatus { stopped: true, ..Default::default() })).unwrap();
     skip(&mut fleet, DAY);
-    let late = fleet.read(rpc::ListBackupPolicies).policies.remove(0);
-    assert!(late.overdue);
-    assert_eq!(late.next_run_ms, Some(HOUR));
+    let late = fleet.read(rpc::ListPlans).plans.remove(0);
+    assert!(late.problems[0].contains("backup daemon") && late.problems[1].contains("was due"), "{late:?}");
+    assert_eq!(late.next_backup_ms, Some(HOUR));
+    // An edit must not skip the run that is late.
+    fleet.set_plan(backup_plan("p", "cluster", "hourly", 31));
 
     fleet.admin(row_request("node-1", &DaemonStatus::default())).unwrap();
     fleet.run(Span::secs(5));
     assert_eq!(pending(&fleet), ["metadata", "volume v"]);
     assert_eq!(claims(&fleet).len(), 1);
-    assert_eq!(fleet.read(rpc::ListBackupPolicies).policies[0].next_run_ms, Some(DAY + HOUR));
+    assert_eq!(fleet.read(rpc::ListPlans).plans[0].next_backup_ms, Some(DAY + HOUR));
 }
 
 #[test]
 fn a_replaced_policy_next_runs_at_its_next_time() {
     let mut fleet = fleet();
-    set_policy(&mut fleet, spec("p", "yearly", None));
+    fleet.set_plan(spec("p", "yearly", None));
     skip(&mut fleet, DAY + 10 * MINUTE);
-    set_policy(&mut fleet, spec("p", "hourly", None));
+    fleet.set_plan(spec("p", "hourly", None));
     fleet.run(Span::secs(5));
     assert!(pending(&fleet).is_empty());
     skip(&mut fleet, HOUR);
@@ -149,39 +142,29 @@ fn a_replaced_policy_next_runs_at_its_next_time() {
 }
 
 #[test]
-fn a_manual_run_is_shown_but_claims_no_slot() {
+fn a_manual_run_claims_no_slot() {
     let mut fleet = fleet();
-    set_policy(&mut fleet, spec("p", "hourly", None));
+    fleet.set_plan(spec("p", "hourly", None));
     let before = shared_schedules(&fleet.state);
-    fleet.call(rpc::RunBackupPolicy, named("p")).unwrap();
+    fleet.call(rpc::RunPlan, named("p")).unwrap();
     assert_eq!(shared_schedules(&fleet.state), before);
-    let now_ms = fleet.wall_ms();
-    assert_eq!(fleet.read(rpc::ListBackupPolicies).policies[0].last_run_ms, now_ms);
+    assert_eq!(pending(&fleet), ["metadata", "volume v"]);
 }
 
 #[test]
-fn the_schedules_follow_their_policy_and_leave_a_snapshot_policy_of_its_name_alone() {
+fn the_schedules_follow_their_plan() {
     let mut fleet = fleet();
-    fleet.admin(policy_request("p", "yearly", 0, 1)).unwrap();
-    let full = v1::BackupPolicySpec {
-        repository: Some("r".into()),
-        selector: Some("app=db".into()),
-        keep: Some(v1::Retention { daily: 30, ..Default::default() }),
-        drill_timeout_ms: Some(MINUTE),
-        ..spec("p", "daily Europe/Berlin", Some("weekly"))
-    };
-    set_policy(&mut fleet, full.clone());
-    assert_eq!(fleet.read(rpc::ListBackupPolicies).policies[0].spec, Some(full));
-    assert_eq!(backup_state(&fleet.state).retention("p", "r").unwrap().daily, 30);
-    assert_eq!(fleet.read(rpc::ListPolicies).policies.len(), 1);
+    let full = spec("p", "daily Europe/Berlin", Some("weekly"));
+    fleet.set_plan(full.clone());
+    assert_eq!(fleet.read(rpc::ListPlans).plans[0].spec, Some(full));
+    assert_eq!(backup_state(&fleet.state).retention("p.r", "r").unwrap().last, 30);
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 
-    set_policy(&mut fleet, spec("p", "daily", None));
+    fleet.set_plan(spec("p", "daily", None));
     assert_eq!(shared_schedules(&fleet.state).len(), 1);
-    set_policy(&mut fleet, spec("p", "daily", Some("weekly")));
-    fleet.call(rpc::DeleteBackupPolicy, named("p")).unwrap();
+    fleet.set_plan(spec("p", "daily", Some("weekly")));
+    fleet.call(rpc::DeletePlan, named("p")).unwrap();
     assert!(shared_schedules(&fleet.state).is_empty());
-    assert_eq!(fleet.read(rpc::ListPolicies).policies.len(), 1);
 }
 
 #[test]
@@ -193,10 +176,9 @@ fn a_daemon_cannot_write_a_policy() {
 #[test]
 fn the_daemons_are_woken_for_their_own_schedules_only() {
     let mut fleet = fleet();
-    set_policy(&mut fleet, spec("p", "yearly", None));
+    fleet.set_plan(spec("p", "yearly", None));
     assert!(fleet.last_changes.iter().any(affects_shared_schedules));
-    fleet.admin(policy_request("p", "yearly", 0, 1)).unwrap();
-    fleet.admin(attach_policy_request("p", "v")).unwrap();
+    fleet.set_plan(snapshot_plan("q", "guest:v", "yearly", 1));
     assert!(!fleet.last_changes.iter().any(affects_shared_schedules));
 }
 
@@ -210,7 +192,7 @@ fn note_backup(fleet: &mut Fleet) {
 #[test]
 fn drills_wait_for_the_first_backups_of_the_same_minute() {
     let mut fleet = fleet();
-    set_policy(&mut fleet, spec("p", "hourly", Some("hourly")));
+    fleet.set_plan(spec("p", "hourly", Some("hourly")));
     // Without a daemon, the backups cannot start, whereas a run without any drill could use up its slot.
     fleet.admin(row_request("node-1", &DaemonStatus { stopped: true, ..Default::default() })).unwrap();
     skip(&mut fleet, HOUR);

@@ -2,9 +2,10 @@
 
 use crate::Request;
 use crate::testing::fleet::Fleet;
+use crate::testing::plans::{plan_request, snapshot_plan};
 use crate::testing::requests::{
     clone_message, config_with, configure_request, delete_request, media_request, parse_pairs,
-    policy_request, rename_request, resize_request, restore_request, retire_request, snapshot_request,
+    rename_request, resize_request, restore_request, retire_request, snapshot_request,
 };
 use errors::ErrorCode;
 use proto::Span;
@@ -231,18 +232,15 @@ fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
 }
 
 #[test]
-fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
+fn the_snapshot_limit_counts_what_the_plan_of_the_class_retains() {
     let mut fleet = Fleet::new(3);
-    assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(ErrorCode::NOT_FOUND));
-    fleet.code(policy_request("daily", "daily", 0, 2)).unwrap();
-    fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=1").unwrap();
-    assert_eq!(fleet.create_with("v", 8, "class=c"), Err(ErrorCode::SNAPSHOT_LIMIT));
-    let delete = v1::DeletePolicyRequest { name: "daily".into(), ..Default::default() };
-    assert_eq!(fleet.code(Request::new(rpc::DeletePolicy, delete)), Err(ErrorCode::DEFINITION_IN_USE));
-
-    fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=3").unwrap();
+    fleet.define(Owner::Class, "c", "max_snapshots=1").unwrap();
     fleet.create_with("v", 8, "class=c").unwrap();
-    assert_eq!(fleet.property("v", "snapshot_policy"), "daily (class c)");
+    let plan = plan_request(snapshot_plan("daily", "class:c", "daily", 2));
+    assert_eq!(fleet.code(plan.clone()), Err(ErrorCode::SNAPSHOT_LIMIT));
+
+    fleet.define(Owner::Class, "c", "max_snapshots=3").unwrap();
+    fleet.code(plan).unwrap();
     fleet.code(snapshot_request("v", "a")).unwrap();
     assert_eq!(fleet.code(snapshot_request("v", "b")), Err(ErrorCode::SNAPSHOT_LIMIT));
     assert_eq!(fleet.undefine(Owner::Class, "c"), Err(ErrorCode::DEFINITION_IN_USE));

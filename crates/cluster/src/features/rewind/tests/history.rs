@@ -4,9 +4,9 @@ use crate::features::rewind::commands::are_one_instant;
 use crate::stored::DamageSet;
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::message_of;
+use crate::testing::plans::snapshot_plan;
 use crate::testing::requests::{
-    attach_policy_request, clone_request, delete_request, policy_request, quota_request, rename_request,
-    resize_request, restore_request, snapshot_request,
+    clone_request, delete_request, quota_request, resize_request, restore_request, snapshot_request,
 };
 use crate::{AdminResponse, MetaState, Request};
 use errors::ErrorCode;
@@ -15,15 +15,14 @@ use proto::control::{MetaRequest, SessionState};
 use proto::text::format_minute;
 use proto::{BlockRange, BranchId, ChunkIndex, Epoch, Generation, NodeId, Span};
 use schedule::calendar::{DAY, MINUTE};
-use schema::rows::Owner;
 use schema::{rpc, v1};
 
-/// Creates volumes with these properties and with guests on node 1, before the start of minute 1.
-fn with_guests<const N: usize>(names: [&str; N], properties: &str) -> (Fleet, [BranchId; N]) {
+/// Creates volumes with this rewind window and with guests on node 1, before the start of minute 1.
+fn with_guests<const N: usize>(names: [&str; N], window: &str) -> (Fleet, [BranchId; N]) {
     let mut fleet = Fleet::new(3);
     let branches = names.map(|name| {
         let branch = fleet.ready(name, 16);
-        fleet.configure(name, properties).expect("the properties are valid");
+        fleet.set_rewind(name, window);
         fleet.guest(1, branch);
         branch
     });
@@ -56,15 +55,17 @@ fn detach(fleet: &mut Fleet, branch: BranchId, clean: bool) {
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean });
 }
 
-fn rewind(names: &[&str], minute: u64) -> Request {
-    let names = names.iter().map(|name| name.to_string()).collect();
-    let minute_ms = minute * MINUTE;
-    Request::new(rpc::RewindVolumes, v1::RewindVolumesRequest { names, minute_ms, ..Default::default() })
+fn rewind(name: &str, minute: u64) -> Request {
+    let point = format_minute(minute * MINUTE);
+    Request::new(
+        rpc::RestoreGuest,
+        v1::RestoreGuestRequest { name: name.into(), point, ..Default::default() },
+    )
 }
 
 #[test]
 fn points_appear_in_no_list_quota_or_event_and_expire() {
-    let (mut fleet, [branch]) = with_guests(["v"], "rewind=2m");
+    let (mut fleet, [branch]) = with_guests(["v"], "2m");
     fleet.code(quota_request("v", 1)).unwrap();
     let last_event = fleet.state.header().last_event;
     run_to(&mut fleet, 5);
@@ -76,25 +77,24 @@ fn points_appear_in_no_list_quota_or_event_and_expire() {
 
     fleet.measure("v", 1).unwrap();
     assert_eq!(fleet.measures[0].1.retained.count(), 1, "the cost is what the other views do not reference");
-    fleet.configure("v", "rewind=none").unwrap();
+    fleet.set_rewind("v", "none");
     run_to(&mut fleet, 6);
     assert_eq!(fleet.state.retained(branch).count(), 1);
 }
 
 #[test]
-fn a_loss_names_the_newest_intact_state_and_a_rewind_into_it_warns() {
-    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+fn a_loss_names_the_newest_intact_state_and_a_rewind_into_it_is_refused() {
+    let (mut fleet, [branch]) = with_guests(["v"], "1h");
     fleet.code(snapshot_request("v", "good")).unwrap();
     run_to(&mut fleet, 3);
     fleet.code(snapshot_request("v", "bad")).unwrap();
     fleet.run(Span::secs(2));
     detach(&mut fleet, branch, true);
     let generations = Vec::from_iter(fleet.state.points_of(branch).map(|((_, generation), _)| generation));
-    let rewind_command = format!("blockctl volume rewind v --to {}", format_minute(2 * MINUTE));
-    for (from, command) in [
-        (generations[0], "blockctl volume recover v --from v@good"),
-        (generations[2], rewind_command.as_str()),
-    ] {
+    let rewind_command = format!("blockctl restore v {}", format_minute(2 * MINUTE));
+    for (from, command) in
+        [(generations[0], "blockctl restore v @good"), (generations[2], rewind_command.as_str())]
+    {
         let run = |first| BadRun {
             chunk: ChunkIndex(0),
             blocks: BlockRange::new(first, 1),
@@ -109,21 +109,13 @@ fn a_loss_names_the_newest_intact_state_and_a_rewind_into_it_warns() {
     let damaged = fleet.show("v").rewind.unwrap().damaged;
     assert_eq!(damaged, [v1::MinuteRange { first_ms: 3 * MINUTE, last_ms: 3 * MINUTE }]);
 
-    for (minute, check_only, warnings) in [(2, true, 0), (3, true, 1), (3, false, 1)] {
-        let request = v1::RewindVolumesRequest {
-            names: vec!["v".into()],
-            minute_ms: minute * MINUTE,
-            check_only,
-            ..Default::default()
-        };
-        let response = fleet.admin_delayed(Request::new(rpc::RewindVolumes, request));
-        assert_eq!(message_of(rpc::RewindVolumes, response).warnings.len(), warnings);
-    }
+    assert_eq!(fleet.code(rewind("v", 3)), Err(ErrorCode::NOT_RECOVERED));
+    fleet.code(rewind("v", 2)).unwrap();
 }
 
 #[test]
 fn a_detached_volume_needs_one_point_until_it_is_opened() {
-    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    let (mut fleet, [branch]) = with_guests(["v"], "1h");
     detach(&mut fleet, branch, true);
     run_to(&mut fleet, 3);
     assert_eq!(fleet.state.retained(branch).count(), 1);
@@ -136,7 +128,7 @@ fn a_detached_volume_needs_one_point_until_it_is_opened() {
 
 #[test]
 fn a_group_is_extended_only_while_all_its_disks_are_idle() {
-    let (mut fleet, [first, second, other]) = with_guests(["vm-1-disk-0", "vm-1-disk-1", "v"], "rewind=1h");
+    let (mut fleet, [first, second, other]) = with_guests(["vm-1-disk-0", "vm-1-disk-1", "v"], "1h");
     fleet.idle = [first, second, other].into();
     run_to(&mut fleet, 2);
     fleet.idle.remove(&second);
@@ -144,7 +136,7 @@ fn a_group_is_extended_only_while_all_its_disks_are_idle() {
     fleet.idle.insert(second);
     run_to(&mut fleet, 4);
     // A new member has no point of the same instant.
-    fleet.configure("v", "rewind_group=vm-1").unwrap();
+    fleet.set_labels("v", "guest=vm-1");
     run_to(&mut fleet, 6);
     assert_eq!(points(&fleet, first), [(1, 2), (3, 4), (5, 6)]);
     assert_eq!(points(&fleet, other), [(1, 4), (5, 6)]);
@@ -155,7 +147,7 @@ fn silence_and_outdated_answers_leave_a_gap_that_is_never_bridged() {
     for (minute, point, epochs_ago, is_accepted) in
         [(3, 1, 0, true), (2, 1, 0, false), (3, 2, 0, false), (3, 1, 1, false)]
     {
-        let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+        let (mut fleet, [branch]) = with_guests(["v"], "1h");
         fleet.idle.insert(branch);
         run_to(&mut fleet, 2);
         fleet.silent.insert(branch);
@@ -180,7 +172,7 @@ fn silence_and_outdated_answers_leave_a_gap_that_is_never_bridged() {
 
 #[test]
 fn a_resize_ends_an_extended_point_whose_age_counts_from_its_last_minute() {
-    let (mut fleet, [branch]) = with_guests(["v"], "rewind=2m");
+    let (mut fleet, [branch]) = with_guests(["v"], "2m");
     fleet.idle.insert(branch);
     run_to(&mut fleet, 5);
     fleet.code(resize_request("v", 32 << 20)).unwrap();
@@ -192,7 +184,7 @@ fn a_resize_ends_an_extended_point_whose_age_counts_from_its_last_minute() {
 
 #[test]
 fn a_missing_minute_is_refused_and_a_long_gap_is_reported() {
-    let (mut fleet, _) = with_guests(["v"], "rewind=1h");
+    let (mut fleet, _) = with_guests(["v"], "1h");
     run_to(&mut fleet, 1);
     fleet.seals_stalled = true;
     run_to(&mut fleet, 13);
@@ -211,7 +203,7 @@ fn a_missing_minute_is_refused_and_a_long_gap_is_reported() {
 
 #[test]
 fn the_point_of_a_slow_group_is_given_up_after_a_second() {
-    let (mut fleet, [first, _]) = with_guests(["vm-1-disk-0", "vm-1-disk-1"], "rewind=1h");
+    let (mut fleet, [first, _]) = with_guests(["vm-1-disk-0", "vm-1-disk-1"], "1h");
     run_to(&mut fleet, 1);
     fleet.seals_stalled = true;
     fleet.until("sealing", 60, |fleet| fleet.state.branches()[&first].sealing.is_some());
@@ -222,20 +214,21 @@ fn the_point_of_a_slow_group_is_given_up_after_a_second() {
 #[test]
 fn a_group_is_rewound_as_a_whole_and_keeps_what_it_replaces() {
     let disks = ["vm-1-disk-0", "vm-1-disk-1"];
-    let (mut fleet, [first, second, other]) = with_guests([disks[0], disks[1], "vm-2-disk-0"], "rewind=1h");
+    let (mut fleet, [first, second, other]) = with_guests([disks[0], disks[1], "vm-2-disk-0"], "1h");
     run_to(&mut fleet, 2);
     assert_eq!(fleet.show(disks[0]).rewind.unwrap().members, disks);
     detach(&mut fleet, first, true);
     detach(&mut fleet, other, true);
-    assert_eq!(fleet.code(rewind(&[disks[0], "vm-2-disk-0"], 1)), Err(ErrorCode::NOT_CAPTURED_TOGETHER));
-    assert!(matches!(fleet.admin_delayed(rewind(&disks, 1)), Err(crate::AdminRefusal::InUse { .. })));
+    assert_eq!(fleet.code(rewind("vm-1", 1)), Err(ErrorCode::NOT_RECOVERED));
     assert!(fleet.state.is_live(first) && fleet.show(disks[0]).snapshots.is_empty());
 
     detach(&mut fleet, second, true);
-    assert_eq!(fleet.dry_run(1, rewind(&disks, 1)), Ok(AdminResponse::DryRunPassed));
+    assert_eq!(fleet.dry_run(1, rewind("vm-1", 1)), Ok(AdminResponse::DryRunPassed));
     // The second rewind goes forward again.
     for minute in [1, 2] {
-        let response = message_of(rpc::RewindVolumes, fleet.admin_delayed(rewind(&disks, minute)));
+        let job = proto::JobId(message_of(rpc::RestoreGuest, fleet.admin_delayed(rewind("vm-1", minute))).id);
+        fleet.until("restored", 20, |fleet| fleet.state.jobs()[&job].has_ended());
+        let result: v1::GuestRestored = fleet.state.jobs()[&job].view().result().unwrap();
         fleet.settle(20);
         for disk in disks {
             let shown = fleet.show(disk);
@@ -244,8 +237,7 @@ fn a_group_is_rewound_as_a_whole_and_keeps_what_it_replaces() {
                 format!("{disk}@{}", format_minute(minute * MINUTE))
             );
             assert_eq!(shown.snapshots.len() as u64, minute);
-            let newest = format!("{disk}@{}", shown.snapshots.last().unwrap());
-            assert!(response.safety_snapshots.contains(&newest), "{response:?}");
+            assert_eq!(result.previous(), format!("@{}", shown.snapshots.last().unwrap()));
         }
     }
     fleet.state.check();
@@ -253,7 +245,7 @@ fn a_group_is_rewound_as_a_whole_and_keeps_what_it_replaces() {
 
 #[test]
 fn a_wrong_clock_drops_no_point_and_invents_no_minute() {
-    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    let (mut fleet, [branch]) = with_guests(["v"], "1h");
     detach(&mut fleet, branch, true);
     run_to(&mut fleet, 1);
     fleet.clock_ahead_ms = DAY;
@@ -265,13 +257,13 @@ fn a_wrong_clock_drops_no_point_and_invents_no_minute() {
 
 #[test]
 fn a_minute_that_the_clock_has_repeated_is_refused_with_both_states() {
-    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    let (mut fleet, [branch]) = with_guests(["v"], "1h");
     fleet.clock_ahead_ms = 3 * MINUTE;
     run_to(&mut fleet, 4);
     fleet.clock_ahead_ms = 0;
     run_to(&mut fleet, 4);
     detach(&mut fleet, branch, true);
-    assert_eq!(fleet.code(rewind(&["v"], 4)), Err(ErrorCode::AMBIGUOUS_MINUTE));
+    assert_eq!(fleet.code(rewind("v", 4)), Err(ErrorCode::AMBIGUOUS_MINUTE));
 
     let minute = format_minute(4 * MINUTE);
     let Err(crate::AdminRefusal::Leader(failure)) = fleet.admin(clone_request(Some(&minute), "c")) else {
@@ -292,9 +284,8 @@ fn a_minute_that_the_clock_has_repeated_is_refused_with_both_states() {
 
 #[test]
 fn a_policy_and_the_history_both_get_every_minute() {
-    let (mut fleet, _) = with_guests(["v"], "rewind=1h");
-    fleet.code(policy_request("p", "* * * * *", 0, 9)).unwrap();
-    fleet.code(attach_policy_request("p", "v")).unwrap();
+    let (mut fleet, _) = with_guests(["v"], "1h");
+    fleet.set_plan(v1::PlanSpec { rewind_ms: DAY, ..snapshot_plan("v", "guest:v", "* * * * *", 9) });
     run_to(&mut fleet, 3);
     assert_eq!(minutes(&mut fleet, "v"), [1, 2, 3]);
     assert_eq!(fleet.show("v").snapshots.len(), 3);
@@ -302,7 +293,7 @@ fn a_policy_and_the_history_both_get_every_minute() {
 
 #[test]
 fn the_history_continues_while_a_node_is_down_and_during_a_slow_resync() {
-    let (mut fleet, _) = with_guests(["v"], "rewind=1h");
+    let (mut fleet, _) = with_guests(["v"], "1h");
     fleet.kill(3);
     run_to(&mut fleet, 4);
     fleet.resync_stalled = true;
@@ -315,7 +306,7 @@ fn the_history_continues_while_a_node_is_down_and_during_a_slow_resync() {
 
 #[test]
 fn the_history_follows_its_volume_through_the_trash() {
-    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    let (mut fleet, [branch]) = with_guests(["v"], "1h");
     run_to(&mut fleet, 1);
     detach(&mut fleet, branch, true);
     let delete = v1::DeleteVolumeRequest { name: "v".into(), ..Default::default() };
@@ -328,35 +319,10 @@ fn the_history_follows_its_volume_through_the_trash() {
 }
 
 #[test]
-fn only_a_request_that_names_the_window_shortens_a_history() {
-    let (mut fleet, [branch]) = with_guests(["v"], "class=standard");
-    fleet.define(Owner::Class, "standard", "rewind=1h").unwrap();
-    fleet.define(Owner::Class, "brief", "rewind=5m").unwrap();
-    fleet.define(Owner::Project, "lab", "rewind=2h").unwrap();
-    run_to(&mut fleet, 2);
-    detach(&mut fleet, branch, true);
-    let refused = Err(ErrorCode::NOT_CONFIRMED);
-    assert_eq!(fleet.configure("v", "class=brief"), refused);
-    assert_eq!(fleet.configure("v", "class=none"), refused);
-    assert_eq!(fleet.define(Owner::Class, "standard", "iops=500"), refused);
-    assert_eq!(fleet.undefine(Owner::Class, "standard"), refused);
-
-    fleet.code(rename_request("v", "lab/v")).unwrap();
-    fleet.configure("lab/v", "class=none").unwrap();
-    assert_eq!(fleet.code(rename_request("lab/v", "v")), refused);
-    assert_eq!(fleet.define(Owner::Project, "lab", ""), refused);
-    fleet.configure("lab/v", "class=brief rewind=inherit").unwrap();
-    fleet.code(rename_request("lab/v", "v")).unwrap();
-}
-
-#[test]
 fn a_snapshot_policy_captures_each_group_at_one_instant_or_not_at_all() {
     let names = ["vm-1-disk-0", "vm-1-disk-1", "vm-2-disk-0", "vm-2-disk-1"];
-    let (mut fleet, branches) = with_guests(names, "rewind=none");
-    fleet.admin(policy_request("p", "2 * * * *", MINUTE, 1)).unwrap();
-    for name in names {
-        fleet.admin(attach_policy_request("p", name)).unwrap();
-    }
+    let (mut fleet, branches) = with_guests(names, "none");
+    fleet.set_plan(snapshot_plan("p", "guest:vm-1 guest:vm-2", "1 * * * *", 1));
     let views = |fleet: &Fleet| Vec::from_iter(fleet.state.snapshots().keys().copied());
     fleet.node_mut(1).sessions.get_mut(&branches[1]).unwrap().state = SessionState::Opening;
     run_to(&mut fleet, 14);
@@ -368,7 +334,7 @@ fn a_snapshot_policy_captures_each_group_at_one_instant_or_not_at_all() {
     fleet.change_leader();
     fleet.node_mut(1).sessions.get_mut(&branches[1]).unwrap().state = SessionState::Serving;
     // The second run must expire the snapshots of the first.
-    for minute in [15, 63] {
+    for minute in [15, 64] {
         run_to(&mut fleet, minute);
         let views = views(&fleet);
         assert_eq!(views.len(), 4);

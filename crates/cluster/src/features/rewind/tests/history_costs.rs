@@ -45,7 +45,7 @@ fn aged(chunks: u64, points: usize) -> (Fleet, BranchId) {
     for number in 0..points / 2 {
         fleet.admin(snapshot_request("v", &format!("s{number}"))).expect("the name is free");
     }
-    fleet.configure("v", "rewind=24h").expect("the volume exists");
+    fleet.set_rewind("v", "24h");
     (0..points).for_each(|_| seal(&mut fleet, branch));
     fleet.run(Span::secs(1));
     assert_eq!(fleet.state.points_of(branch).count(), points);
@@ -59,7 +59,7 @@ fn an_idle_minute_takes_one_command_and_a_busy_one_two_for_each_volume() {
         let branches = Vec::from_iter((0..volumes).map(|number| fleet.create(&format!("v{number}"), 112)));
         fleet.settle(60);
         for (number, branch) in (0..).zip(&branches) {
-            fleet.configure(&format!("v{number}"), "rewind=24h").unwrap();
+            fleet.set_rewind(&format!("v{number}"), "24h");
             fleet.guest(number % 7 + 1, *branch);
         }
         record_minute(&mut fleet);
@@ -104,7 +104,7 @@ fn a_seal_and_its_retention_list_visit_no_healthy_chunk() {
 #[test]
 fn a_whole_history_is_dropped_in_bounded_steps() {
     let (mut fleet, branch) = aged(1, 1440);
-    fleet.configure("v", "rewind=none").unwrap();
+    fleet.set_rewind("v", "none");
     skip_to_next_minute(&mut fleet);
     fleet.until("dropped", 2, |fleet| fleet.state.points_of(branch).next().is_none());
     let steps = fleet.log.iter().filter_map(Op::get::<HistoryDrop>).map(|step| step.points.len());

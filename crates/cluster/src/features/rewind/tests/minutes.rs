@@ -2,12 +2,12 @@
 
 use crate::MetaState;
 use crate::core::schedules::action::WHOLE_CLUSTER;
-use crate::stored::{HistoryRecord, PolicyDelete, PolicyRun, RecordHistory};
+use crate::stored::{HistoryRecord, PolicyRun, RecordHistory};
 use crate::testing::fleet::Fleet;
-use crate::testing::requests::{attach_policy_request, policy_request};
+use crate::testing::plans::snapshot_plan;
 use proto::{ClusterId, Span};
 use schedule::calendar::{DAY, HOUR};
-use schema::rpc;
+use schema::v1;
 
 #[test]
 fn a_new_a_restored_and_a_rebuilt_cluster_have_the_schedule() {
@@ -23,15 +23,10 @@ fn a_new_a_restored_and_a_rebuilt_cluster_have_the_schedule() {
 }
 
 #[test]
-fn a_policy_of_the_same_name_leaves_the_schedule_alone_and_precedes_the_point() {
+fn a_plan_of_the_same_name_leaves_the_schedule_alone_and_precedes_the_point() {
     let (mut fleet, branch) = Fleet::with_guest(3, 16);
-    let (policy, _) = fleet.state.schedule_named::<RecordHistory>("rewind").unwrap();
-    assert!(fleet.read(rpc::ListPolicies).policies.is_empty());
-    fleet.submit(PolicyDelete { policy }).expect_err("the schedule is not a policy");
-
-    fleet.configure("v", "rewind=1h").unwrap();
-    fleet.code(policy_request("rewind", "* * * * *", 0, 1)).unwrap();
-    fleet.code(attach_policy_request("rewind", "v")).unwrap();
+    let plan = v1::PlanSpec { rewind_ms: HOUR, ..snapshot_plan("rewind", "cluster", "* * * * *", 1) };
+    fleet.set_plan(plan);
     fleet.until("recorded", 60, |fleet| fleet.state.points_of(branch).next().is_some());
     let first = fleet.log.iter().find(|op| op.is::<PolicyRun>() || op.is::<HistoryRecord>()).unwrap();
     assert!(first.is::<PolicyRun>(), "{first:?}");
@@ -41,7 +36,7 @@ fn a_policy_of_the_same_name_leaves_the_schedule_alone_and_precedes_the_point() 
 fn points_expire_and_the_gap_is_reported_while_the_clock_is_not_trusted() {
     let mut fleet = Fleet::with_clock(3, DAY);
     let branch = fleet.ready("v", 16);
-    fleet.configure("v", "rewind=2m").unwrap();
+    fleet.set_rewind("v", "2m");
     fleet.until("recorded", 60, |fleet| fleet.state.points_of(branch).next().is_some());
     fleet.behind_ms = HOUR;
     fleet.run(Span::secs(13 * 60));

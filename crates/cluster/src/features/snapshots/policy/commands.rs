@@ -1,15 +1,15 @@
 //! Snapshot policies and snapshot quotas.
 //!
-//! A policy is a [schedule](crate::core::schedules) whose action is [`TakeSnapshots`]. Expired snapshots are deleted by
-//! the command that seals the newer one. A policy counts and deletes only its own snapshots, and spares those that are
-//! protected, in use or have clones.
+//! A *policy* is the [schedule](crate::core::schedules) that takes a plan's snapshots, and a volume has at most one.
+//! Expired snapshots are deleted by the command that seals the newer one. A policy counts and deletes only its own
+//! snapshots, and spares an instant of a guest while one of its snapshots is protected, in use or has clones.
 //!
 //! Slots are dates, so a jump of the wall clock affects them. Retention ignores snapshots that are dated in the future,
 //! and pauses after a jump.
 //!
-//! A quota reserves space for the snapshots that the attached policies will eventually retain, unless it is
-//! `manual_only`. Attaching a policy or taking a manual snapshot is refused if it would break that
-//! reservation. A scheduled run therefore never fails because of a quota. The snapshots of the backup daemons count
+//! A quota reserves space for the snapshots that the policy will eventually retain, unless it is `manual_only`. Setting
+//! a plan or taking a manual snapshot is refused if it would break that reservation. A guest that gets its plan in
+//! another way has no scheduled snapshots until the reservation fits. The snapshots of the backup daemons count
 //! against [`SYSTEM_SNAPSHOTS_MAX`] instead, and safety snapshots against [`SAFETY_SNAPSHOTS_MAX`].
 
 use crate::core::branches::seal::commands::SnapshotOwner;
@@ -17,28 +17,20 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::sessions::in_use::Part;
-use crate::features::projects;
+use crate::features::{plans, projects};
 use crate::state::MetaState;
-use crate::stored::{
-    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyReplace, PolicyRun, Quota, QuotaSet,
-    RunOrigin, Snapshot, SnapshotState, TakeSnapshots,
-};
-use proto::limits::NAME_MAX;
+use crate::stored::{PolicyRun, Quota, QuotaSet, RunOrigin, Snapshot, SnapshotState, TakeSnapshots};
 use proto::{BranchId, Generation, ScheduleId, VolumeId};
-use schedule::{Moment, Retention, Schedule};
+use schedule::{Moment, Retention};
 use schema::catalog::CatalogRefusal;
 use schema::event::EventKind;
 use schema::properties::Property;
-use schema::refusal::{AdminRefusal, ObjectKind};
+use schema::refusal::AdminRefusal;
 use schema::rows::ScheduleRow;
 use schema::snapshots::Limit;
 use schema::v1::SnapshotPurpose;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of schedules in one policy.
-pub const SCHEDULES_MAX: usize = 8;
-/// The maximum number of snapshots that one policy may retain per volume.
-pub const RETAINED_MAX: u64 = 1000;
 /// The maximum number of snapshots that the backup daemons may keep of one volume.
 pub const SYSTEM_SNAPSHOTS_MAX: usize = 2000;
 /// The number of safety snapshots at which a volume's rollbacks are refused. It is low because an operator can create
@@ -46,152 +38,48 @@ pub const SYSTEM_SNAPSHOTS_MAX: usize = 2000;
 pub const SAFETY_SNAPSHOTS_MAX: usize = 100;
 /// A volume may have this many even if its project keeps too much old data, so that a recovery remains possible.
 const SAFETY_SNAPSHOTS_GRANTED: usize = 3;
-/// The length of the suffix that snapshot names add to the policy's name, such as `-20261122-0304.2`.
-const NAME_SUFFIX_LEN: usize = 16;
-/// The maximum number of names listed in a refusal.
-const NAMES_SHOWN_MAX: usize = 10;
 
-impl Apply for PolicyCreate {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::Free
+/// Gives a volume this policy instead of its present one, whose snapshots then count as manual.
+pub(crate) fn set_policy(state: &mut MetaState, at: u64, volume: VolumeId, new: Option<ScheduleId>) {
+    let old = policy_of(state, volume);
+    if old == new {
+        return;
     }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let name = &self.name;
-        check_policy(name, &self.schedules, &self.retention, self.max_snapshots)?;
-        if find_policy(state, name).is_ok() {
-            return Err(AdminRefusal::Exists { noun: ObjectKind::Policy, name: name.clone() });
-        }
-        let action = TakeSnapshots { max_snapshots: self.max_snapshots };
-        state.put_schedule(ScheduleRow {
-            jitter_ms: self.jitter_ms,
-            keep: self.retention,
-            ..ScheduleRow::new(name, self.schedules.clone(), &action, at)
-        });
-        state.log_event(at, EventKind::PolicyCreated { name: name.clone() });
-        Ok(AdminResponse::Done)
+    if let Some(old) = old {
+        state.detach_schedule(old, volume);
+    }
+    if let Some(new) = new {
+        state.attach_schedule(at, new, volume);
     }
 }
 
-impl Apply for PolicyDelete {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::Free
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let id = self.policy;
-        let name = require_policy(state, id)?.name.clone();
-        projects::check_policy_unused(state, &name)?;
-        let live = policy_volumes(state, id).filter_map(|v| Some(state.volumes.get(&v)?.name.clone()));
-        let volumes: Vec<String> = live.take(NAMES_SHOWN_MAX).collect();
-        if !volumes.is_empty() {
-            return Err(AdminRefusal::PolicyInUse { name, volumes });
-        }
-        // Volumes in the trash lose the policy, and will not have it if they are restored.
-        state.remove_schedule(id);
-        state.log_event(at, EventKind::PolicyDeleted { name });
-        Ok(AdminResponse::Done)
-    }
-}
-
-impl Apply for PolicyAttach {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::BetweenJobs(self.volume)
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        projects::check_snapshot_limit(state, self.volume, Some(self.policy))?;
-        apply_policy_attach(state, at, self.policy, self.volume)
-    }
-}
-
-/// Attaches a policy, unless the volume has it already. The caller checks the limit of the volume's project.
-pub(crate) fn apply_policy_attach(
-    state: &mut MetaState,
-    at: u64,
-    id: ScheduleId,
+/// Fails unless the volume's limits leave room for all that `policy` retains. It may be new or have new settings.
+pub(crate) fn check_room(
+    state: &MetaState,
     volume: VolumeId,
-) -> Decision {
-    let policy = require_policy(state, id)?;
+    policy: &ScheduleRow,
+) -> Result<(), AdminRefusal> {
+    let own_quota = quota(state, volume).filter(|quota| !quota.manual_only);
+    let limit = state.layers_of(volume).number(Property::MaxSnapshots);
+    if own_quota.is_none() && limit.is_none() {
+        return Ok(());
+    }
+    // The policy's own surplus must not count, because only its next run can delete that.
+    let is_attached = policy_of(state, volume).is_some_and(|id| state.schedules[&id].name == policy.name);
+    let others = charged_snapshots(state, volume).filter(|s| !is_attached || is_manual(state, s));
+    let needs = others.count() as u64 + max_snapshots(policy);
     let name = state.live_name(volume)?;
-    if state.schedule_run(id, volume).is_some() {
-        return Ok(AdminResponse::Done);
+    if let Some(Quota { max, .. }) = own_quota
+        && needs > u64::from(max)
+    {
+        return Err(AdminRefusal::PolicyConflict { policy: policy.name.clone(), name, needs, max });
     }
-    if let Some(quota) = state.features.snapshots.quotas.get(&volume).filter(|q| !q.manual_only) {
-        let needs = quota_demand(state, volume, Some(id));
-        if needs > u64::from(quota.max) {
-            let policy = policy.name.clone();
-            let max = quota.max;
-            return Err(AdminRefusal::PolicyConflict { policy, name, needs, max });
-        }
+    if let Some((limit, source)) = limit
+        && needs > limit
+    {
+        return Err(CatalogRefusal::TooManySnapshots { name, needs, limit, source }.into());
     }
-    let policy = policy.name.clone();
-    state.attach_schedule(at, id, volume);
-    state.log_event(at, EventKind::PolicyAttached { policy, name });
-    Ok(AdminResponse::Done)
-}
-
-impl Apply for PolicyDetach {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::BetweenJobs(self.volume)
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let PolicyDetach { policy: id, volume } = *self;
-        let policy = require_policy(state, id)?.name.clone();
-        let name = state.live_name(volume)?;
-        if !state.detach_schedule(id, volume) {
-            return Err(AdminRefusal::PolicyNotAttached { policy, name });
-        }
-        state.log_event(at, EventKind::PolicyDetached { policy, name });
-        Ok(AdminResponse::Done)
-    }
-}
-
-impl Apply for PolicyReplace {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::BetweenJobs(self.volume)
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let PolicyReplace { policy: new, volume, ref replaced } = *self;
-        let policy = require_policy(state, new)?.name.clone();
-        let name = state.live_name(volume)?;
-        let old = Vec::from_iter(policies_of(state, volume).filter(|id| *id != new && replaced.contains(id)));
-
-        // An old policy's snapshots stay as manual ones, so only the unused part of its reservation becomes free.
-        let mut needs = quota_demand(state, volume, Some(new));
-        for &id in &old {
-            let managed = charged_snapshots(state, volume).filter(|s| !is_manual(state, s));
-            let taken = managed.filter(|s| s.policy.is_some_and(|origin| origin.schedule == id)).count();
-            needs -= max_snapshots(require_policy(state, id)?).saturating_sub(taken as u64);
-        }
-        if let Some((limit, source)) = state.layers_of(volume).number(Property::MaxSnapshots)
-            && needs > limit
-        {
-            return Err(CatalogRefusal::TooManySnapshots { name, needs, limit, source }.into());
-        }
-        if let Some(Quota { max, manual_only: false }) = quota(state, volume)
-            && needs > u64::from(max)
-        {
-            return Err(AdminRefusal::PolicyConflict { policy, name, needs, max });
-        }
-
-        for policy in old {
-            PolicyDetach { policy, volume }.apply(state, at)?;
-        }
-        apply_policy_attach(state, at, new, volume)
-    }
+    Ok(())
 }
 
 impl Apply for QuotaSet {
@@ -205,9 +93,9 @@ impl Apply for QuotaSet {
         let QuotaSet { volume, quota } = *self;
         let name = state.live_name(volume)?;
         if let Some(q) = quota.filter(|q| !q.manual_only) {
-            let needs = quota_demand(state, volume, None);
+            let needs = quota_demand(state, volume);
             if needs > u64::from(q.max)
-                && let Some(policy) = policies_of(state, volume).next()
+                && let Some(policy) = policy_of(state, volume)
             {
                 let policy = state.schedules[&policy].name.clone();
                 return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
@@ -225,10 +113,10 @@ impl Apply for QuotaSet {
 
 /// Refuses a manual snapshot that would exceed the volume's quota.
 fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
-    projects::check_snapshot_limit(state, volume, None)?;
+    projects::check_snapshot_limit(state, volume)?;
     let Some(quota) = state.features.snapshots.quotas.get(&volume) else { return Ok(()) };
     let manual = charged_snapshots(state, volume).filter(|s| is_manual(state, s)).count() as u64;
-    let taken = if quota.manual_only { manual } else { quota_demand(state, volume, None) };
+    let taken = if quota.manual_only { manual } else { quota_demand(state, volume) };
     if taken < u64::from(quota.max) {
         return Ok(());
     }
@@ -280,28 +168,20 @@ fn charged_snapshots(state: &MetaState, volume: VolumeId) -> impl Iterator<Item 
 
 /// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was
 /// detached and attached again count as manual, because detaching promised to keep them.
-fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
+pub(crate) fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
     let uses = |m: &RunOrigin| {
         state.schedule_runs.get(&(s.volume, m.schedule)).is_some_and(|u| u.attached == m.binding)
     };
     !s.policy.as_ref().is_some_and(uses)
 }
 
-/// Returns the quota that the volume needs: its manual snapshots, plus the steady-state count of each
-/// attached policy and of `more`. A policy that has more snapshots than that, because some are protected
-/// or have clones, counts with its actual number.
-pub(crate) fn quota_demand(state: &MetaState, volume: VolumeId, more: Option<ScheduleId>) -> u64 {
-    let mut manual = 0;
-    let mut by_policy = BTreeMap::<ScheduleId, u64>::new();
-    for s in charged_snapshots(state, volume) {
-        match s.policy.filter(|_| !is_manual(state, s)) {
-            Some(m) => *by_policy.entry(m.schedule).or_default() += 1,
-            None => manual += 1,
-        }
-    }
-    let all: BTreeSet<ScheduleId> = policies_of(state, volume).chain(more).collect();
-    let has = |p: &ScheduleId| by_policy.get(p).copied().unwrap_or(0);
-    manual + all.iter().filter_map(|p| Some(max_snapshots(policy_row(state, *p)?).max(has(p)))).sum::<u64>()
+/// Returns the quota that the volume needs: its manual snapshots, plus the steady-state count of its policy. A policy
+/// that has more snapshots than that, because some are protected or have clones, counts with its actual number.
+pub(crate) fn quota_demand(state: &MetaState, volume: VolumeId) -> u64 {
+    let (manual, scheduled): (Vec<_>, Vec<_>) =
+        charged_snapshots(state, volume).partition(|s| is_manual(state, s));
+    let reserved = policy_of(state, volume).map_or(0, |id| max_snapshots(&state.schedules[&id]));
+    manual.len() as u64 + reserved.max(scheduled.len() as u64)
 }
 
 impl Apply for PolicyRun {
@@ -314,9 +194,15 @@ impl Apply for PolicyRun {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let PolicyRun { policy: id, ref items, slot_ms } = *self;
-        require_policy(state, id)?;
+        let volumes = Vec::from_iter(items.iter().map(|item| item.volume));
+        let first = volumes.first().copied().unwrap_or(VolumeId(0));
+        // A disk that has joined the guest since the slot began is not due by itself, but belongs to the instant.
+        let is_due = volumes.iter().any(|volume| state.check_slot(at, id, *volume, slot_ms).is_ok());
+        let is_attached = volumes.iter().all(|volume| policy_of(state, *volume) == Some(id));
+        if !is_due || !is_attached || volumes != plans::captured_with(state, first) {
+            return Err(AdminRefusal::Changed { name: state.live_name(first)? });
+        }
         for item in items {
-            state.check_slot(at, id, item.volume, slot_ms)?;
             check_name(&item.name)?;
         }
         let owner = SnapshotOwner::Policy { policy: id, slot_ms };
@@ -336,28 +222,65 @@ pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, or
     }
 }
 
+/// Returns the snapshots of a guest's `disks` that expire if their policy retains `keep`. An instant that one disk
+/// retains, or of which a snapshot `is_spared`, is retained for all.
+///
+/// The slots in `upcoming` count as if they had been run. Snapshots that are dated after `until_ms` are ignored.
+pub(crate) fn expired_snapshots(
+    state: &MetaState,
+    disks: &[VolumeId],
+    keep: &Retention,
+    upcoming: &[u64],
+    until_ms: u64,
+    is_spared: impl Fn((BranchId, Generation)) -> bool,
+) -> Vec<(BranchId, Generation)> {
+    let slot_of = |s: &Snapshot| {
+        let slot_ms = s.policy?.slot_ms;
+        (slot_ms <= until_ms && s.state() == SnapshotState::Sealed && !is_manual(state, s)).then_some(slot_ms)
+    };
+    let mut expired = Vec::new();
+    let mut retained_groups = BTreeSet::new();
+    for &disk in disks {
+        let (keys, mut slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
+            state.snapshots_of(disk).filter_map(|(key, s)| Some((key, slot_of(s)?))).unzip();
+        slots.extend(upcoming);
+        let mut kept = keep.retained(&slots);
+        // After the clock was set back, the snapshots that were taken last do not have the latest slots.
+        kept.extend((0..slots.len()).rev().take(keep.last as usize));
+        for (index, key) in keys.into_iter().enumerate() {
+            if !kept.contains(&index) && !is_spared(key) {
+                expired.push(key);
+            } else if let Some(group) = state.snapshots[&key].group {
+                retained_groups.insert(group);
+            }
+        }
+    }
+    expired.retain(|key| state.snapshots[key].group.is_none_or(|group| !retained_groups.contains(&group)));
+    expired
+}
+
 fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: RunOrigin) {
     let Some(policy) = policy_row(state, newest.schedule) else { return };
-    // Policies that one command has attached share their `binding`.
-    let is_own = |m: &RunOrigin| m.schedule == newest.schedule && m.binding == newest.binding;
+    let mut disks = plans::captured_with(state, volume);
+    // A disk may have joined the guest while the run was being sealed.
+    let is_this_run =
+        |origin: RunOrigin| origin.schedule == newest.schedule && origin.slot_ms == newest.slot_ms;
+    disks.retain(|disk| state.snapshots_of(*disk).any(|(_, s)| s.policy.is_some_and(is_this_run)));
+    // Every disk reports the run, and the first acts for all.
+    if disks.first() != Some(&volume) {
+        return;
+    }
+    let is_spared = |key: (BranchId, Generation)| {
+        let snapshot = &state.snapshots[&key];
+        snapshot.protected_until(at, state.uptime_ms()).is_some()
+            || !state.clones_of(key).is_empty()
+            || state.check_unused(snapshot.volume, Part::Snapshot(key)).is_err()
+    };
     // A snapshot that is dated after the newest one would take the place of a current one for as long as its
     // date is ahead. It is not deleted either, because the present clock may be the wrong one.
-    let counts = |m: &RunOrigin| is_own(m) && m.slot_ms <= newest.slot_ms;
-    let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state() == SnapshotState::Sealed);
-    let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
-        state.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
-    let mut kept = policy.keep.retained(&slots);
-    // After the clock was set back, the snapshots that were taken last do not have the latest slots.
-    kept.extend((0..keys.len()).rev().take(policy.keep.last as usize));
+    let expired = expired_snapshots(state, &disks, &policy.keep, &[], newest.slot_ms, is_spared);
     let mut names = Vec::new();
-    let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
-    for key in surplus {
-        let free = state.snapshots[&key].protected_until(at, state.uptime_ms()).is_none()
-            && state.clones_of(key).is_empty()
-            && state.check_unused(volume, Part::Snapshot(key)).is_ok();
-        if !free {
-            continue;
-        }
+    for key in expired {
         names.push(state.snapshot_name(key.0, key.1));
         state.remove_snapshot(key.0, key.1);
         state.queue_retention_lists(key.0);
@@ -369,10 +292,9 @@ fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: Run
     }
 }
 
-/// Removes the policies and the quota of a volume that is erased or retired.
+/// Removes the policy and the quota of a volume that is erased or retired.
 pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
-    let uses: Vec<ScheduleId> = policies_of(state, volume).collect();
-    for id in uses {
+    if let Some(id) = policy_of(state, volume) {
         state.detach_schedule(id, volume);
     }
     state.features.snapshots.quotas.remove(&volume);
@@ -380,19 +302,9 @@ pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
 
 // Read-only accessors.
 
-/// Returns all policies.
-pub fn policies(state: &MetaState) -> BTreeMap<ScheduleId, &ScheduleRow> {
-    state.schedules_of::<TakeSnapshots>().collect()
-}
-
 /// Returns the schedule with this ID, if it is a snapshot policy.
 pub(super) fn policy_row(state: &MetaState, id: ScheduleId) -> Option<&ScheduleRow> {
     state.schedules.get(&id).filter(|row| row.action.is::<TakeSnapshots>())
-}
-
-fn require_policy(state: &MetaState, id: ScheduleId) -> Result<&ScheduleRow, AdminRefusal> {
-    policy_row(state, id)
-        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Policy, name: id.to_string() })
 }
 
 /// Returns the number of snapshots per volume that a policy retains in the steady state.
@@ -409,56 +321,9 @@ pub fn quota(state: &MetaState, volume: VolumeId) -> Option<Quota> {
     state.features.snapshots.quotas.get(&volume).copied()
 }
 
-/// Looks up a snapshot policy by name.
-///
-/// # Errors
-///
-/// Fails if there is none.
-pub fn find_policy(state: &MetaState, name: &str) -> Result<ScheduleId, AdminRefusal> {
-    let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Policy, name: name.to_owned() };
-    state.schedule_named::<TakeSnapshots>(name).map(|(id, _)| id).ok_or_else(not_found)
-}
-
-/// Returns the policies that are attached to a volume.
-pub fn policies_of(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = ScheduleId> + '_ {
-    state.attached_schedules(volume).filter(move |id| policy_row(state, *id).is_some())
-}
-
-/// Returns the volumes that a policy is attached to, including those in the trash.
-pub(super) fn policy_volumes(state: &MetaState, id: ScheduleId) -> impl Iterator<Item = VolumeId> + '_ {
-    state.schedule_runs.keys().filter(move |(_, p)| *p == id).map(|(v, _)| *v)
-}
-
-/// Validates a policy definition. `max_snapshots` is the number of snapshots per volume that it would retain.
-///
-/// # Errors
-///
-/// Refuses an invalid or overlong name, a wrong number of schedules, and retention that is missing or too
-/// large.
-pub fn check_policy(
-    name: &str,
-    schedules: &[Schedule],
-    retention: &Retention,
-    keeps: u64,
-) -> Result<(), AdminRefusal> {
-    check_name(name)?;
-    let bad = |reason: String| Err(AdminRefusal::BadPolicy { name: name.to_owned(), reason });
-    if name.len() + NAME_SUFFIX_LEN > NAME_MAX {
-        return bad(format!(
-            "the name is longer than {} bytes, which leaves no space for the timestamp in snapshot names",
-            NAME_MAX - NAME_SUFFIX_LEN
-        ));
-    }
-    if schedules.is_empty() || schedules.len() > SCHEDULES_MAX {
-        return bad(format!("a policy needs 1 to {SCHEDULES_MAX} schedules"));
-    }
-    if retention.keeps_all() || keeps == 0 {
-        return bad("a policy needs a retention rule".into());
-    }
-    if keeps > RETAINED_MAX {
-        return bad(format!("it would retain {keeps} snapshots per volume; the limit is {RETAINED_MAX}"));
-    }
-    Ok(())
+/// Returns the policy that is attached to a volume.
+pub(crate) fn policy_of(state: &MetaState, volume: VolumeId) -> Option<ScheduleId> {
+    state.attached_schedules(volume).find(|id| policy_row(state, *id).is_some())
 }
 
 /// Returns a name such as `policy-20261122-0304`. It depends on the slot, not on when the run happens.

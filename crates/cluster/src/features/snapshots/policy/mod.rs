@@ -1,7 +1,7 @@
 //! The action of snapshot policies, and their status. `core/schedules/` decides when a policy is due, and `commands.rs`
 //! is the replicated side.
 //!
-//! The volumes of a rewind group, such as the disks of a guest, get their snapshots at one instant or not at all.
+//! The disks of a guest get their snapshots at one instant or not at all.
 
 pub(super) mod calls;
 pub mod commands;
@@ -9,17 +9,17 @@ pub mod commands;
 use super::Leader;
 use crate::core::commands::op::Op;
 use crate::core::schedules::action::{Action, Run, Slot};
-use crate::core::schedules::due::{Due, due, overdue};
+use crate::core::schedules::due::overdue;
+use crate::features::plans;
 use crate::registry::{Context, View};
 use crate::state::MetaState;
 use crate::stored::{Phase, PolicyRun, SnapshotItem, TakeSnapshots};
-use commands::{max_snapshots, policies_of, policy_row, policy_volumes, scheduled_snapshot_name};
+use commands::{check_room, policy_row, scheduled_snapshot_name};
 use errors::health_codes;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, ScheduleId, SnapshotId, Span, VolumeId};
 use schema::backups::guard::is_in_future;
-use schema::refusal::ObjectKind;
-use schema::rows::{Fill, ScheduleRow};
+use schema::rows::Fill;
 use schema::v1::{self, Health, HealthCheck};
 
 /// The delay before a failed run is retried, for example if a drive was full or the session could not seal.
@@ -44,14 +44,15 @@ impl Action for TakeSnapshots {
 
     fn run(&self, _: &mut Leader, cx: &mut Context, slot: &Slot) -> Run {
         let state = cx.state;
-        let Slot { schedule: policy, slot_ms, ref volumes } = *slot;
-        // Other policies and rewind points are due at the start of a minute too, so a retry a minute later could collide
+        let Slot { schedule: policy, slot_ms, .. } = *slot;
+        // The slot lacks a disk that has joined the guest since it began.
+        let volumes = &plans::captured_with(state, slot.volumes[0]);
+        // Backups and rewind points are due at the start of a minute too, so a retry a minute later could collide
         // again.
         if volumes.iter().any(|volume| cx.core.is_seal_busy(state, state.volumes()[volume].branch)) {
             return Run::Wait { retry: BUSY_INTERVAL, reason: Some(BUSY.into()) };
         }
-        let items = volumes.iter().map(|volume| run_item(state, *volume, policy, slot_ms));
-        let items = match items.collect::<Result<Vec<_>, _>>() {
+        let items = match run_items(state, volumes, policy, slot_ms) {
             Ok(items) => items,
             Err(reason) => return Run::Wait { retry: RETRY_INTERVAL, reason: Some(reason) },
         };
@@ -81,11 +82,8 @@ impl Action for TakeSnapshots {
 }
 
 /// Describes why a run that is due has not happened.
-fn late_reason(view: &View, volume: VolumeId, policy: ScheduleId) -> String {
+pub(crate) fn late_reason(view: &View, volume: VolumeId, policy: ScheduleId) -> String {
     let state = view.state;
-    if let Some(hold) = state.hold(volume) {
-        return format!("the volume is {}", hold.reason);
-    }
     obstacle(state, state.volumes()[&volume].branch)
         .or_else(|| view.core.late_reason(state, (volume, policy)))
         .unwrap_or_else(|| "the session did not flush in time; retrying every minute".into())
@@ -103,42 +101,11 @@ pub(super) fn run_checks(view: &View, checks: &mut Vec<HealthCheck>) {
             code: health_codes::POLICY_LATE.into(),
             subject: Some(v1::ProblemSubject::of_volume(&volume.name)),
             instance: Some(format!("{} on {}", policy.name, volume.name)),
-            text: format!("Policy {} is overdue on volume {}", policy.name, volume.name),
+            text: format!("Plan {} is overdue on volume {}", policy.name, volume.name),
             since_ms: Some(due_ms),
             action: late_reason(view, volume_id, id),
             ..Default::default()
         });
-    }
-}
-
-/// Describes a policy with its volumes in all projects.
-fn policy_view(view: &View, id: ScheduleId, p: &ScheduleRow) -> v1::Policy {
-    let state = view.state;
-    let of = |volume: VolumeId| {
-        let mut line = v1::PolicyVolume {
-            name: state.volumes().get(&volume)?.name.clone(),
-            last_run_ms: state.schedule_run(id, volume)?.last_run_ms,
-            ..Default::default()
-        };
-        match due(state, (volume, id), view.core.wall_ms) {
-            Due::Now { since_ms, .. } => {
-                line.next_run_ms = since_ms;
-                line.late = true;
-                line.late_reason = late_reason(view, volume, id);
-            }
-            Due::At { wall_ms } => line.next_run_ms = wall_ms,
-            Due::Never => {}
-        }
-        Some(line)
-    };
-    v1::Policy {
-        name: p.name.clone(),
-        schedules: p.times.iter().map(|s| s.text().to_owned()).collect(),
-        jitter_ms: p.jitter_ms,
-        retention: Some(p.keep.into()),
-        max_snapshots: max_snapshots(p),
-        created_ms: p.created_ms,
-        volumes: policy_volumes(state, id).filter_map(of).collect(),
     }
 }
 
@@ -165,34 +132,35 @@ pub(super) fn future_snapshot_check(view: &View, checks: &mut Vec<HealthCheck>) 
     });
 }
 
-/// Returns the names of the policies that are attached to a volume.
-pub(crate) fn policy_names(state: &MetaState, volume: VolumeId) -> Vec<String> {
-    policies_of(state, volume).map(|id| state.schedules[&id].name.clone()).collect()
-}
-
-/// Returns the policy's name, or its ID if it has been deleted.
+/// Returns the name of the policy's plan, as long as that takes snapshots.
 pub(super) fn policy_label(state: &MetaState, id: ScheduleId) -> String {
-    policy_row(state, id).map_or_else(|| format!("{} {id}", ObjectKind::Policy.as_str()), |p| p.name.clone())
+    policy_row(state, id).map_or_else(|| "a former plan".to_owned(), |p| p.name.clone())
 }
 
-/// Returns the snapshot that a run takes of a volume, or the reason why it cannot take one.
-fn run_item(
+/// Returns the snapshots that a run takes of a guest's disks, or the reason why it cannot take them.
+fn run_items(
     state: &MetaState,
-    volume: VolumeId,
+    disks: &[VolumeId],
     policy: ScheduleId,
     slot_ms: u64,
-) -> Result<SnapshotItem, String> {
-    let row = &state.volumes()[&volume];
-    if let Some(reason) = obstacle(state, row.branch) {
-        return Err(format!("{}: {reason}", row.name));
-    }
-    let base = scheduled_snapshot_name(&state.schedules[&policy].name, slot_ms);
+) -> Result<Vec<SnapshotItem>, String> {
+    let schedule = &state.schedules[&policy];
+    let base = scheduled_snapshot_name(&schedule.name, slot_ms);
     // Another snapshot may already have this name, so try numeric suffixes too.
     let mut names = std::iter::once(base.clone()).chain((2..10).map(|n| format!("{base}.{n}")));
-    let free = names.find(|name| state.snapshot_named(volume, name).is_none());
-    let name = free.ok_or_else(|| format!("snapshot {}@{base} already exists", row.name))?;
-    let id = run_id(state, volume, policy, slot_ms, state.branches()[&row.branch].generation.0);
-    Ok(SnapshotItem { volume, branch: row.branch, name, id: SnapshotId(id) })
+    let free = names.find(|name| disks.iter().all(|disk| state.snapshot_named(*disk, name).is_none()));
+    let name = free.ok_or_else(|| format!("a snapshot named {base} already exists"))?;
+    let mut items = Vec::new();
+    for &volume in disks {
+        let row = &state.volumes()[&volume];
+        if let Some(reason) = obstacle(state, row.branch) {
+            return Err(format!("{}: {reason}", row.name));
+        }
+        check_room(state, volume, schedule).map_err(|refusal| refusal.failure().summary())?;
+        let id = run_id(state, volume, policy, slot_ms, state.branches()[&row.branch].generation.0);
+        items.push(SnapshotItem { volume, branch: row.branch, name: name.clone(), id: SnapshotId(id) });
+    }
+    Ok(items)
 }
 
 /// Returns the reason why no scheduled snapshot is taken of the branch now. A full drive is such a reason:

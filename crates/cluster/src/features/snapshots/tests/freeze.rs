@@ -2,7 +2,8 @@
 
 use crate::testing::fleet::Fleet;
 use crate::testing::message_of;
-use crate::testing::requests::{attach_policy_request, clone_request, policy_request, snapshot_request};
+use crate::testing::plans::snapshot_plan;
+use crate::testing::requests::{clone_request, snapshot_request};
 use crate::{Request, Token};
 use proto::Span;
 use schema::rpc;
@@ -13,8 +14,14 @@ const MOMENT: Span = Span::millis(300);
 
 /// Sends a report, and returns the order. Without the volume's id, the leader responds at once.
 fn report(fleet: &mut Fleet, round: u64, state: FreezeState) -> u64 {
-    let request =
-        AwaitFreezeRequest { name: "v".into(), volume_id: 0, mapping: 7, round, state: state.into() };
+    let request = AwaitFreezeRequest {
+        name: "v".into(),
+        volume_id: 0,
+        mapping: 7,
+        round,
+        state: state.into(),
+        is_agent: false,
+    };
     fleet.call(rpc::AwaitFreeze, request).expect("the volume exists").round
 }
 
@@ -59,6 +66,19 @@ fn only_a_freeze_that_outlasts_the_seal_marks_the_snapshot() {
 }
 
 #[test]
+fn the_agent_of_a_vm_gets_the_order_instead_of_its_device() {
+    let (mut fleet, _) = Fleet::with_guest(3, 40);
+    let agent = AwaitFreezeRequest { name: "v".into(), mapping: 1, is_agent: true, ..Default::default() };
+    fleet.call(rpc::AwaitFreeze, agent.clone()).unwrap();
+    fleet.run(MOMENT);
+    report(&mut fleet, 0, Unspecified);
+    fleet.begin(900, snapshot_request("v", "a"));
+    fleet.run(MOMENT);
+    assert_eq!(report(&mut fleet, 0, Unspecified), 0);
+    assert_ne!(fleet.call(rpc::AwaitFreeze, agent).unwrap().round, 0);
+}
+
+#[test]
 fn an_aborted_seal_or_a_new_leader_withdraws_the_order() {
     let events: [fn(&mut Fleet); 2] = [|fleet| fleet.run(Span::secs(6)), Fleet::change_leader];
     for event in events {
@@ -79,8 +99,7 @@ fn a_policy_freezes_but_a_dry_run_does_not() {
     fleet.dry_run(1, snapshot_request("v", "a")).unwrap();
     assert_eq!(report(&mut fleet, 0, Unspecified), 0);
 
-    fleet.admin(policy_request("p", "hourly", 0, 2)).unwrap();
-    fleet.admin(attach_policy_request("p", "v")).unwrap();
+    fleet.set_plan(snapshot_plan("p", "guest:v", "*/30 * * * *", 2));
     let mut orders = (0..3700).map(|_| {
         fleet.run(Span::secs(1));
         report(&mut fleet, 0, Unspecified)

@@ -6,5 +6,4 @@ mod commands;
 mod freeze;
 mod policies;
 mod purposes;
-mod replacement;
 mod timing;

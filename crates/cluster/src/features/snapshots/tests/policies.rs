@@ -3,21 +3,21 @@
 //!
 //! A slot is a point in time at which a policy's schedule calls for a snapshot.
 
-use crate::features::snapshots;
+use crate::features::snapshots::policy::commands::check_room;
+use crate::features::{plans, snapshots};
 use crate::stored::{
-    PolicyAttach, PolicyCreate, PolicyDelete, PolicyDetach, PolicyRun, Quota, QuotaSet, SealAbort, Sealed,
-    SnapshotDelete, SnapshotItem, SnapshotProtect, VolumeRestore,
+    PlanChange, PolicyRun, Quota, QuotaSet, SealAbort, Sealed, SnapshotDelete, SnapshotItem, SnapshotProtect,
+    VolumeRestore,
 };
 use crate::testing::fleet::Fleet;
-use crate::testing::requests::{attach_policy_request, policy_request};
+use crate::testing::plans::{daily_plan_op, snapshot_plan};
 use crate::testing::*;
-use crate::{AdminRefusal, AdminResponse, Op, Response};
+use crate::{AdminRefusal, Op};
 use errors::ErrorCode;
 use proptest::prelude::*;
 use proto::{BranchId, Generation, ScheduleId, SnapshotId, Span, VolumeId};
 use schedule::{Retention, Schedule};
-use schema::refusal::ObjectKind;
-use schema::{rpc, v1};
+use schema::rpc;
 use std::collections::BTreeSet;
 
 const SIZE: u64 = 20 * MIB;
@@ -28,16 +28,18 @@ const POLICY: ScheduleId = ScheduleId(2);
 fn keep_last(last: u32) -> Retention {
     Retention { last, ..Retention::default() }
 }
-fn create(name: &str, retention: Retention) -> Op {
-    let max_snapshots = u64::from(retention.last + retention.daily);
-    let schedules = vec![Schedule::parse("daily").expect("the schedule is valid")];
-    PolicyCreate { name: name.into(), schedules, jitter_ms: 0, retention, max_snapshots }.into()
+/// Sets the plan `d`, which has the schedule [`POLICY`].
+fn apply_to(world: &mut World, targets: &str, keep: Retention) {
+    let op = daily_plan_op(&world.state, targets, keep);
+    world.admin(op).expect("the plan is set");
 }
-fn attach(volume: VolumeId) -> Op {
-    PolicyAttach { policy: POLICY, volume }.into()
+fn attach(world: &mut World) {
+    let keep = world.state.schedules[&POLICY].keep;
+    apply_to(world, "guest:v", keep);
 }
-fn detach(volume: VolumeId) -> Op {
-    PolicyDetach { policy: POLICY, volume }.into()
+fn detach(world: &mut World) {
+    let keep = world.state.schedules[&POLICY].keep;
+    apply_to(world, "", keep);
 }
 fn quota(volume: VolumeId, max: u32, manual_only: bool) -> Op {
     QuotaSet { volume, quota: Some(Quota { max, manual_only }) }.into()
@@ -49,60 +51,15 @@ fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
         SnapshotItem { volume, branch, name: format!("run-{slot_ms}"), id: SnapshotId(slot_ms.into()) };
     PolicyRun { policy: POLICY, items: vec![item], slot_ms }.into()
 }
-fn no_policy() -> AdminRefusal {
-    AdminRefusal::NotFound { noun: ObjectKind::Policy, name: POLICY.to_string() }
-}
-
-#[test]
-fn policies_are_created_attached_detached_and_deleted() {
-    let (mut world, volume, _) = World::with_volume(3, SIZE);
-    assert_eq!(world.admin(attach(volume)), Err(no_policy()));
-    let created = world.apply(Some(3), create("d", keep_last(2)));
-    assert_eq!(created, Response::Admin(Ok(AdminResponse::Done)));
-    assert_eq!(world.apply(Some(3), create("d", keep_last(2))), created);
-    assert_eq!(world.admin(create("d", keep_last(3))), err_exists(ObjectKind::Policy, "d"));
-    for (bad, why) in [
-        (create("e", Retention::default()), "retention rule"),
-        (create("e", keep_last(1001)), "1001"),
-        (create(&"e".repeat(113), keep_last(1)), "112 bytes"),
-        (
-            PolicyCreate {
-                name: "e".into(),
-                schedules: vec![],
-                jitter_ms: 0,
-                retention: keep_last(1),
-                max_snapshots: 1,
-            }
-            .into(),
-            "1 to 8",
-        ),
-    ] {
-        let Err(AdminRefusal::BadPolicy { reason: actual, .. }) = world.admin(bad) else {
-            panic!("an invalid policy was accepted")
-        };
-        assert!(actual.contains(why), "{actual}");
-    }
-    assert!(matches!(world.admin(create("-", keep_last(1))), Err(AdminRefusal::BadName { .. })));
-    assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done));
-    assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done), "duplicate");
-    let used = AdminRefusal::PolicyInUse { name: "d".into(), volumes: vec!["v".into()] };
-    assert_eq!(world.admin(PolicyDelete { policy: POLICY }), Err(used));
-    world.admin(detach(volume)).expect("attached");
-    let not_attached = AdminRefusal::PolicyNotAttached { policy: "d".into(), name: "v".into() };
-    assert_eq!(world.admin(detach(volume)), Err(not_attached));
-    world.admin(PolicyDelete { policy: POLICY }).expect("not used");
-    assert_eq!(world.admin(PolicyDelete { policy: POLICY }), Err(no_policy()));
-    assert!(matches!(world.admin(attach(VolumeId(9))), Err(AdminRefusal::NotFound { .. })));
-}
 
 #[test]
 fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
-    world.admin(create("d", keep_last(2))).expect("creation succeeds");
+    apply_to(&mut world, "", keep_last(2));
     let late = run_slot(&world, volume, world.at_ms + DAY);
     let changed = err_changed("v");
     assert_eq!(world.admin(late.clone()), changed, "not attached");
-    world.admin(attach(volume)).expect("attached");
+    attach(&mut world);
     assert_eq!(
         world.admin(run_slot(&world, volume, world.at_ms - 10)),
         changed,
@@ -138,38 +95,16 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
     assert!(!remaining.contains(&kept[0]), "the protection has expired: {remaining:?}");
     assert_eq!(remaining.len(), 4, "{remaining:?}");
     // Detaching the policy deletes no snapshots.
-    world.admin(detach(volume)).expect("attached");
+    detach(&mut world);
     assert_eq!(world.snapshot_names(volume).len(), 4);
-}
-
-#[test]
-fn a_policy_spares_the_snapshots_of_another_that_was_attached_with_it() {
-    let (mut world, volume, branch) = World::with_volume(3, SIZE);
-    let names = ["a", "b"];
-    let policies = names.map(|name| {
-        world.admin(create(name, keep_last(1))).expect("creation succeeds");
-        snapshots::find_policy(&world.state, name).unwrap()
-    });
-    let mut state = world.state.clone();
-    for policy in policies {
-        state.attach_schedule(world.at_ms, policy, volume);
-    }
-    state.take_changes();
-    world.install(state);
-    for (name, policy) in names.into_iter().zip(policies) {
-        world.at_ms += DAY;
-        let item = SnapshotItem { volume, branch, name: name.into(), id: SnapshotId(policy.0.into()) };
-        world.admin(PolicyRun { policy, items: vec![item], slot_ms: world.at_ms }).expect("sealed at once");
-    }
-    assert_eq!(world.snapshot_names(volume), names);
 }
 
 #[test]
 fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     let (mut world, volume, _) = World::with_volume(3, SIZE);
-    world.admin(create("d", keep_last(2))).expect("creation succeeds");
+    apply_to(&mut world, "", keep_last(2));
     let run_for_three_days = |world: &mut World| {
-        world.admin(attach(volume)).expect("attached");
+        attach(world);
         for _ in 0..3 {
             world.at_ms += DAY;
             let op = run_slot(world, volume, world.at_ms);
@@ -179,15 +114,18 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     };
     let before = run_for_three_days(&mut world);
     assert_eq!(before.len(), 2);
-    world.admin(detach(volume)).expect("attached");
+    detach(&mut world);
     world.at_ms += 1;
     let after = run_for_three_days(&mut world);
     assert_eq!((after.len(), &after[..2]), (4, &before[..]), "retention ignores the earlier snapshots");
     world.admin(quota(volume, 4, false)).expect("two count as manual and two as the policy's");
     assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(ErrorCode::SNAPSHOT_QUOTA));
-    // A volume in the trash does not keep a policy in use.
+    // A volume in the trash loses a deleted plan too.
     world.admin(trash_op(volume)).expect("the volume is in the trash");
-    world.admin(PolicyDelete { policy: POLICY }).expect("no volume uses it");
+    let plans_hash = plans::plans_hash(&world.state);
+    world
+        .admin(PlanChange { name: "d".into(), plans_hash, ..Default::default() })
+        .expect("the plan is deleted");
     world.admin(VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
     assert_eq!(world.state.attached_schedules(volume).count(), 0);
     world.state.check();
@@ -196,8 +134,8 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
 #[test]
 fn protected_policy_snapshots_count_toward_the_quota() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
-    world.admin(create("d", keep_last(1))).expect("creation succeeds");
-    world.admin(attach(volume)).expect("attached");
+    apply_to(&mut world, "", keep_last(1));
+    attach(&mut world);
     for _ in 0..3 {
         world.at_ms += DAY;
         let slot = world.at_ms;
@@ -219,8 +157,8 @@ fn protected_policy_snapshots_count_toward_the_quota() {
 #[test]
 fn a_slot_runs_again_after_its_seal_is_aborted() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
-    world.admin(create("d", keep_last(2))).expect("creation succeeds");
-    world.admin(attach(volume)).expect("attached");
+    apply_to(&mut world, "", keep_last(2));
+    attach(&mut world);
     let epoch = world.guest(branch, 1).epoch;
     let slot = world.at_ms + DAY;
     world.admin(run_slot(&world, volume, slot)).expect("the seal starts");
@@ -242,17 +180,14 @@ fn a_slot_runs_again_after_its_seal_is_aborted() {
 #[test]
 fn a_quota_limits_manual_snapshots_and_policies() {
     let (mut world, volume, _) = World::with_volume(3, SIZE);
-    world.admin(create("d", Retention { daily: 7, ..Retention::default() })).expect("creation succeeds");
+    apply_to(&mut world, "", Retention { daily: 7, ..Retention::default() });
     world.admin(quota(volume, 5, false)).expect("no policy is attached");
+    let room = |world: &World| check_room(&world.state, volume, &world.state.schedules[&POLICY]);
     let conflict =
         |needs, max| AdminRefusal::PolicyConflict { policy: "d".into(), name: "v".into(), needs, max };
-    assert_eq!(
-        world.admin(attach(volume)),
-        Err(conflict(7, 5)),
-        "seven daily snapshots exceed a quota of five"
-    );
+    assert_eq!(room(&world), Err(conflict(7, 5)), "seven daily snapshots exceed a quota of five");
     world.admin(quota(volume, 5, true)).expect("the quota covers only manual snapshots");
-    world.admin(attach(volume)).expect("attached");
+    attach(&mut world);
     assert_eq!(world.admin(quota(volume, 6, false)), Err(conflict(7, 6)));
     world.admin(quota(volume, 8, false)).expect("the policy fits the quota");
     world.snapshot(volume, "a").expect("one snapshot is left beside the policy's seven");
@@ -266,17 +201,17 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     world.admin(QuotaSet { volume, quota: None }).expect("the quota is removed");
     world.snapshot(volume, "b").expect("no quota");
     // The snapshots of a detached policy count as manual.
-    world.admin(detach(volume)).expect("attached");
+    detach(&mut world);
     world.admin(quota(volume, 3, false)).expect("no policy is attached");
     assert_eq!(world.snapshot(volume, "c"), Err(full(0, 3, 3)));
     // Deleting the volume deletes its policy binding and quota.
-    world.admin(attach(volume)).expect_err("three manual snapshots use up the quota");
+    room(&world).expect_err("three manual snapshots use up the quota");
     world.admin(quota(volume, 20, false)).expect("the quota is raised");
-    world.admin(attach(volume)).expect("the policy fits the quota");
+    room(&world).expect("the policy fits the quota");
+    attach(&mut world);
     world.admin(delete_op(volume)).expect("deleted");
     assert_eq!(world.state.attached_schedules(volume).count(), 0);
     assert!(snapshots::quota(&world.state, volume).is_none());
-    world.admin(PolicyDelete { policy: POLICY }).expect("not used any more");
 }
 
 // The following tests go through the leader service.
@@ -290,10 +225,7 @@ fn policy_slots(fleet: &Fleet, name: &str) -> Vec<u64> {
 #[test]
 fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
-    let bad = fleet.admin(policy_request("p", "sometimes", 0, 3)).unwrap_err();
-    assert_eq!(bad.code(), ErrorCode::INVALID_POLICY);
-    fleet.admin(policy_request("p", "*/5 * * * *", 0, 3)).expect("creation succeeds");
-    fleet.admin(attach_policy_request("p", "v")).expect("attached");
+    fleet.set_plan(snapshot_plan("p", "guest:v", "*/5 * * * *", 3));
     fleet.run(Span::secs(16 * 60));
     let slots = policy_slots(&fleet, "v");
     assert_eq!(slots.len(), 3);
@@ -307,36 +239,29 @@ fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
     assert_eq!(after.len(), 3);
     assert_eq!(after[1], slots[2], "one run covers all missed slots");
     assert!(after[2] - after[1] >= 1_500_000);
-    let shown = fleet.call(rpc::ListPolicies, v1::ListPoliciesRequest { name: "p".into() }).unwrap().policies;
-    let line = &shown[0].volumes[0];
-    assert_eq!((line.name.as_str(), line.last_run_ms, line.late), ("v", Some(after[2]), false));
-    assert_eq!(line.next_run_ms, after[2] + 300_000);
+    let shown = fleet.read(rpc::ListPlans).plans.remove(0);
+    assert!(shown.problems.is_empty(), "{shown:?}");
+    assert_eq!(shown.next_snapshot_ms, Some(after[2] + 300_000));
     fleet.state.check();
 }
 
 #[test]
-fn jitter_spreads_the_volumes_and_a_failed_run_is_retried() {
+fn jitter_spreads_the_guests_and_a_failed_run_is_retried() {
     let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("a", 20);
-    fleet.ready("b", 20);
-    fleet.admin(policy_request("p", "*/10 * * * *", 240_000, 2)).expect("creation succeeds");
-    fleet.admin(attach_policy_request("p", "a")).expect("attached");
-    fleet.admin(attach_policy_request("p", "b")).expect("attached");
+    let [branch, ..] = ["a", "b", "c", "d", "e"].map(|name| fleet.ready(name, 20));
+    fleet.set_plan(snapshot_plan("p", "cluster", "1 * * * *", 2));
     fleet.guest(1, branch);
     fleet.seals_stalled = true;
-    fleet.run(Span::secs(20 * 60));
-    assert!(policy_slots(&fleet, "a").is_empty() && !policy_slots(&fleet, "b").is_empty());
+    fleet.run(Span::secs(5 * 60));
+    fleet.until("no seal", 60, |fleet| fleet.state.index().sealing.is_empty());
+    assert!(policy_slots(&fleet, "a").is_empty());
+    let mut created = Vec::from_iter(fleet.state.snapshots().values().map(|snapshot| snapshot.created_ms));
+    created.sort_unstable();
+    assert_eq!(created.len(), 4);
+    assert!(created[3] - created[0] > 1000, "the guests run at different times");
     fleet.seals_stalled = false;
     fleet.run(Span::secs(70));
     assert_eq!(policy_slots(&fleet, "a").len(), 1);
-    fleet.run(Span::secs(20 * 60));
-    assert_eq!((policy_slots(&fleet, "a").len(), policy_slots(&fleet, "b").len()), (2, 2));
-    let created = |v: &str| {
-        let (volume, _) = fleet.state.volume_named(v).expect("the volume exists");
-        let (_, newest) = fleet.state.snapshots_of(volume).last().expect("the policy has run");
-        newest.created_ms % 600_000
-    };
-    assert!(created("a").abs_diff(created("b")) > 1000, "the volumes run at different times");
 }
 
 proptest! {
@@ -357,8 +282,7 @@ proptest! {
         let (v, b): (VolumeId, BranchId) = world.volume("v", SIZE, &[1, 2, 3]);
         let max_snapshots = schedule::max_retained(&schedules, &retention, world.at_ms).unwrap() - 1;
         let every = schedules[0].clone();
-        world.admin(PolicyCreate { name: "d".into(), schedules, jitter_ms: 0, retention, max_snapshots }).unwrap();
-        world.admin(attach(v)).unwrap();
+        apply_to(&mut world, "guest:v", retention);
         let mut manual = BTreeSet::new();
         let mut last = 0;
         for (i, (action, hours)) in steps.into_iter().enumerate() {

@@ -3,16 +3,14 @@
 use crate::ServiceEvent;
 use crate::stored::PolicyRun;
 use crate::testing::fleet::Fleet;
-use crate::testing::requests::{
-    attach_policy_request, delete_request, hold_request, policy_request, restore_request, snapshot_request,
-};
+use crate::testing::plans::snapshot_plan;
+use crate::testing::requests::{delete_request, hold_request, restore_request, snapshot_request};
 use proto::Span;
 use schedule::calendar::MINUTE;
 use schema::rpc;
 
 fn add_policy(fleet: &mut Fleet, name: &str, times: &str) {
-    fleet.admin(policy_request(name, times, 0, 9)).expect("the policy is valid");
-    fleet.admin(attach_policy_request(name, "v")).expect("the volume exists");
+    fleet.set_plan(snapshot_plan(name, "guest:v", times, 9));
 }
 
 fn run_to(fleet: &mut Fleet, minute: u64, second: u64) {
@@ -33,7 +31,7 @@ fn a_late_run_does_not_delay_the_next_slot() {
 #[test]
 fn an_aborted_run_is_repeated_once_a_minute() {
     let (mut fleet, _) = Fleet::with_guest(3, 16);
-    add_policy(&mut fleet, "p", "1 * * * *");
+    add_policy(&mut fleet, "p", "1,30 * * * *");
     fleet.seals_stalled = true;
     run_to(&mut fleet, 3, 30);
     assert_eq!(fleet.log.iter().filter(|op| op.is::<PolicyRun>()).count(), 3);
@@ -42,7 +40,7 @@ fn an_aborted_run_is_repeated_once_a_minute() {
 #[test]
 fn a_retry_skips_a_volume_that_has_gone_to_the_trash_until_it_returns() {
     let (mut fleet, _) = Fleet::with_volume(3, 16);
-    add_policy(&mut fleet, "p", "1 * * * *");
+    add_policy(&mut fleet, "p", "1,30 * * * *");
     // The first attempt is in the middle of a minute, so that no check coincides with its retry.
     fleet.no_quorum = true;
     fleet.clock_ahead_ms = MINUTE + 30_000 - fleet.wall_ms();
@@ -64,19 +62,10 @@ fn a_held_volume_raises_no_warning_and_gets_its_latest_slot_afterwards() {
     fleet.code(hold_request(volume, Some(7))).unwrap();
     run_to(&mut fleet, 12, 10);
     assert!(!fleet.health_codes().contains(&"POLICY_LATE".to_owned()));
-    assert_eq!(fleet.read(rpc::ListPolicies).policies[0].volumes[0].late_reason, "the volume is cold");
+    assert_eq!(fleet.read(rpc::ListGuests).guests[0].problems, ["Volume v is not captured while it is cold"]);
     fleet.code(hold_request(volume, None)).unwrap();
     run_to(&mut fleet, 12, 11);
     assert_eq!(fleet.show("v").snapshots, ["p-19700101-0005"]);
-}
-
-#[test]
-fn policies_that_are_due_together_take_turns() {
-    let (mut fleet, _) = Fleet::with_guest(3, 16);
-    add_policy(&mut fleet, "a", "* * * * *");
-    add_policy(&mut fleet, "b", "* * * * *");
-    run_to(&mut fleet, 2, 2);
-    assert_eq!(fleet.show("v").snapshots.len(), 4);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The handlers of the calls that clone, roll back and rewind volumes.
+//! The handlers of the calls that clone and roll back volumes.
 
 use super::{Fork, NewClone};
 use crate::core::calls::call::{Call, Reply, Result, non_empty, required_name};
@@ -8,7 +8,6 @@ use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::sessions::in_use::Part;
 use crate::features::projects;
-use crate::features::rewind::{find_points, with_their_groups};
 use crate::features::volumes::Leader;
 use crate::features::volumes::settings::{class_of_new, config_of_new};
 use crate::registry::{Context, Registry, View};
@@ -22,7 +21,6 @@ use schema::{rpc, v1};
 pub(crate) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CloneVolume, clone, finish::created).issues_numbers();
     registry.change(rpc::RollbackVolume, roll_back, rolled_back).issues_numbers();
-    registry.change(rpc::RewindVolumes, rewind, rolled_back).issues_numbers();
 }
 
 fn clone(
@@ -65,12 +63,11 @@ fn clone(
     Ok(Reply::Later)
 }
 
-/// Responds with the safety snapshots of a rollback or a rewind.
+/// Responds with the safety snapshot of a rollback.
 fn rolled_back(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::RolledBack>> {
     let state = view.state;
     let mut response = v1::RolledBack::default();
     if *output == AdminResponse::Done {
-        // Only a rollback can do without a safety snapshot.
         let name = call.message(rpc::RollbackVolume).ok().and_then(|request| request.name);
         let name = name.filter(|name| call.sees(state, &name.volume));
         response.warnings.extend(name.and_then(|name| inherited_damage(state, &name.volume)));
@@ -109,28 +106,5 @@ fn roll_back(
         return Ok(Reply::Wait(until));
     }
     leader.clones.begin(cx, call, Fork::Rollback { to, takes_safety_snapshot: !request.no_safety_snapshot });
-    Ok(Reply::Later)
-}
-
-fn rewind(
-    leader: &mut Leader,
-    cx: &mut Context,
-    call: &Call,
-    request: v1::RewindVolumesRequest,
-) -> Result<Reply<v1::RolledBack>> {
-    let v1::RewindVolumesRequest { names, minute_ms, check_only, group, .. } = request;
-    let names = if group { with_their_groups(cx.state, &names)? } else { names };
-    if check_only {
-        let points = find_points(cx.state, &names, minute_ms)?;
-        let damaged = names.iter().zip(points).filter(|(_, (_, point))| cx.state.is_view_damaged(*point));
-        let warnings = damaged.map(|(name, _)| v1::RolledBack::damage_warning(name)).collect();
-        return Ok(Reply::Now(v1::RolledBack { warnings, ..Default::default() }));
-    }
-    // The points are looked up after the wait, because the requested minute may still be being recorded.
-    let volumes = Vec::from_iter(names.iter().filter_map(|name| find_volume(cx.state, name).ok()));
-    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &volumes, Part::Contents) {
-        return Ok(Reply::Wait(until));
-    }
-    leader.clones.begin(cx, call, Fork::Rewind { names, minute_ms });
     Ok(Reply::Later)
 }

@@ -8,7 +8,6 @@
 
 pub(super) mod calls;
 pub(super) mod commands;
-pub(super) mod minute;
 
 use crate::core::calls::call::{Call, Result};
 use crate::core::calls::ids::{ProposalKey, Token};
@@ -19,12 +18,11 @@ use crate::core::commands::validate::{check_copies, check_size};
 use crate::core::placement::plan::Plan;
 use crate::core::placement::pools::speed::Destination;
 use crate::features::projects;
-use crate::features::rewind::{find_points, find_source};
+use crate::features::rewind::find_source;
 use crate::features::volumes::clone::commands::{check_rollback, hidden_name};
 use crate::registry::Context;
 use crate::stored::{
-    Class, ForkPoint, ForkPointDrop, Rewind, RewindItem, Rollback, SnapshotItem, SnapshotState, ViewId,
-    VolumeCreate,
+    Class, ForkPoint, ForkPointDrop, Rollback, SnapshotItem, SnapshotState, ViewId, VolumeCreate,
 };
 use proto::{
     BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, SnapshotId, Span, Time, VolumeId,
@@ -50,7 +48,6 @@ type Point = (BranchId, Generation);
 enum Fork {
     Clone(Box<NewClone>),
     Rollback { to: SnapshotName, takes_safety_snapshot: bool },
-    Rewind { names: Vec<String>, minute_ms: u64 },
 }
 
 #[derive(Debug)]
@@ -78,8 +75,6 @@ struct Attempt {
     since: Time,
     /// The request's snapshot has been proposed.
     snapshot_proposed: bool,
-    /// For a rewind, the number of volumes whose safety snapshot is sealed.
-    saved: usize,
 }
 
 enum Progress {
@@ -110,7 +105,6 @@ impl CloneTracker {
             snapshot_id: call.implicit_snapshot_id(),
             since: cx.core.now,
             snapshot_proposed: false,
-            saved: 0,
         };
         self.step(cx, fork, attempt);
     }
@@ -177,7 +171,6 @@ impl Attempt {
             Fork::Rollback { to, takes_safety_snapshot } => {
                 self.rollback_command(cx, to, *takes_safety_snapshot)
             }
-            Fork::Rewind { names, minute_ms } => self.rewind_command(cx, names, *minute_ms),
         }
     }
 
@@ -241,53 +234,6 @@ impl Attempt {
         let plan = plan_rollback(cx, volume, point)?;
         let (branch, generation) = point;
         Ok(Some(Rollback { volume, current_branch, branch, generation, plan, safety }.into()))
-    }
-
-    /// Returns the rewind command, or `None` while the request waits for a safety snapshot. No guest is writing, so these
-    /// snapshots are consistent although they are taken in turn.
-    fn rewind_command(&mut self, cx: &mut Context, names: &[String], minute_ms: u64) -> Result<Option<Op>> {
-        let state = cx.state;
-        let id = self.snapshot_id;
-        let points = find_points(state, names, minute_ms)?;
-        let name = safety_name(id);
-        let mut is_busy = false;
-        // Refuse an impossible rewind before taking any snapshot.
-        for &(volume, point) in &points {
-            let branch = state.volumes()[&volume].branch;
-            state.check_not_held(volume)?;
-            match check_rollback(state, volume, branch, point) {
-                Ok(()) => is_busy |= cx.core.is_recording(state, branch),
-                Err(AdminRefusal::SealBusy { .. }) => is_busy = true,
-                Err(refusal) => return Err(refusal),
-            }
-            if state.snapshot_named(volume, &name).is_none() {
-                state.check_snapshot_with_features(volume, SnapshotPurpose::Safety)?;
-            }
-        }
-        // A dry run continues on a copy of the state, in which no seal would end.
-        let may_wait = cx.core.now < self.since + SNAPSHOT_TIMEOUT && !self.snapshot_proposed;
-        if is_busy && may_wait {
-            return Ok(None);
-        }
-        let mut safeties = Vec::new();
-        for &(volume, _) in &points {
-            let progress = self.ensure_snapshot(cx, volume, id ^ u128::from(volume.0), Some(name.clone()))?;
-            let Progress::Ready(safety) = progress else { return Ok(None) };
-            safeties.push(safety);
-            if safeties.len() > self.saved {
-                self.saved = safeties.len();
-                self.snapshot_proposed = false;
-            }
-        }
-        if is_busy && !self.is_dry_run && cx.core.now < self.since + SNAPSHOT_TIMEOUT {
-            return Ok(None);
-        }
-        let mut items = Vec::new();
-        for ((volume, point), safety) in points.into_iter().zip(safeties) {
-            let plan = plan_rollback(cx, volume, point)?;
-            items.push(RewindItem { volume, safety: safety.into(), point: point.into(), plan });
-        }
-        Ok(Some(Rewind { items }.into()))
     }
 
     /// Proposes the snapshot that the request needs, if that has not been done, and returns its progress.

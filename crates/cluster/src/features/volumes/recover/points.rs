@@ -1,194 +1,474 @@
-//! Diagnoses a volume, and lists the snapshots and backups that it can return to.
+//! Computes the points of a guest from the snapshots, the catalogs and the trash, and judges whether each is whole.
 
-use crate::core::calls::call::{Call, Result};
-use crate::core::commands::validate::check_volume_name;
+use super::subject::{Member, Standing, Subject, replaced, vmid_in};
 use crate::features::backups::context::BackupContext;
-use crate::features::backups::order::Found;
-use crate::features::backups::recovery::{Candidates, candidates, repository_of_predecessor};
-use crate::features::volumes::lost_data::{abbreviate_ranges, other_options};
-use crate::features::volumes::status::{note_suspect_drives, volume_view};
-use crate::registry::View;
+use crate::features::backups::order::{self, Found};
+use crate::features::guests;
 use crate::state::MetaState;
 use crate::stored::{Snapshot, SnapshotState};
-use proto::text::{abbreviate, count};
+use errors::{ErrorCode, Failure};
+use proto::names::project_of;
+use proto::text::{abbreviate, format_minute};
 use proto::{BranchId, Generation, VolumeId};
-use schema::rows::Position;
-use schema::v1::{self, SnapshotPurpose};
-use std::collections::VecDeque;
+use schedule::calendar::MINUTE;
+use schema::rows::{Position, RecordedDisk};
+use schema::v1::{self, GuestKind, PointKind, SnapshotPurpose};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-type SnapshotKey = (BranchId, Generation);
+type ViewKey = (BranchId, Generation);
 
-/// The object behind a restore point.
+/// The place of a disk's contents.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
-    Snapshot(SnapshotKey),
+    /// A snapshot or a minute.
+    View(ViewKey),
+    /// The volume as it is.
+    Volume,
     Backup(Found<'a>),
 }
 
-pub(super) fn list(
-    view: &View,
-    call: &Call,
-    request: v1::ListRestorePointsRequest,
-) -> Result<v1::RestorePoints> {
-    let name = &request.name;
-    let (mut listed, _) = collect(&BackupContext::new(view.core, view.state, Some(call)), name)?;
-    let mut findings = match view.state.volume_named(name) {
-        Some((id, _)) => diagnose(view, id),
-        None if view.state.trash().values().any(|row| row.volume.name == *name) => {
-            vec![format!(
-                "It is in the trash. To get it back unchanged, run: blockctl volume undelete {name}"
-            )]
-        }
-        None => vec!["It does not exist".to_owned()],
-    };
-    if let Some(job) = super::pending_recovery(view.state, name) {
-        findings.push(format!("It is being recovered. To follow that, run: blockctl job wait {job}"));
+/// One disk of a point.
+#[derive(Clone)]
+pub(super) struct Disk<'a> {
+    pub name: &'a str,
+    pub slot: &'a str,
+    pub size: u64,
+    /// Only a backup can be without one.
+    pub member: Option<&'a Member>,
+    pub source: Source<'a>,
+}
+
+/// A state of a guest.
+#[derive(Default)]
+pub(super) struct Point<'a> {
+    /// Its description, without the disks and the problem.
+    pub shown: v1::TimelinePoint,
+    /// Never empty, and ordered by name.
+    pub disks: Vec<Disk<'a>>,
+    /// The number of its configuration, unless that is in a backup.
+    pub record: Option<u64>,
+    /// The Proxmox VE cluster of the guest at that time, or empty.
+    pub owner: &'a str,
+    pub problem: Option<Failure>,
+    /// Whether `latest-snapshot` or `latest-backup` selects it.
+    pub is_latest: bool,
+}
+
+impl<'a> Disk<'a> {
+    pub fn backup(&self) -> Option<Found<'a>> {
+        if let Source::Backup(found) = self.source { Some(found) } else { None }
     }
-    findings.append(&mut listed.findings);
-    Ok(v1::RestorePoints { findings, ..listed })
+
+    pub fn view(&self) -> Option<ViewKey> {
+        if let Source::View(view) = self.source { Some(view) } else { None }
+    }
+
+    /// Returns whether `later` is this disk, perhaps after restores.
+    pub fn is_continued_by(&self, later: &Member) -> bool {
+        self.member.is_some_and(|member| member.identity == later.identity)
+            || self.backup().is_some_and(|Found { backup, .. }| {
+                // A backup that does not identify its volume goes by the name.
+                backup.lineage == later.identity || (backup.volume_id == 0 && backup.volume == later.name)
+            })
+    }
+
+    fn is(&self, recorded: &RecordedDisk) -> bool {
+        self.member.is_some_and(|member| member.volume.0 == recorded.volume_id)
+    }
 }
 
-/// Returns the newest snapshot or backup that a damaged volume can return to.
-pub(crate) fn newest(view: &View, name: &str) -> Option<v1::RestorePoint> {
-    let (listed, _) = collect(&BackupContext::new(view.core, view.state, None), name).ok()?;
-    listed.points.into_iter().find(|point| point.latest)
+impl<'a> Point<'a> {
+    fn new(kind: PointKind, id: String, taken_ms: u64, mut disks: Vec<Disk<'a>>) -> Point<'a> {
+        disks.sort_by_key(|disk| disk.name);
+        let shown = v1::TimelinePoint { id, kind: kind.into(), taken_ms, ..Default::default() };
+        Point { shown, disks, ..Point::default() }
+    }
+
+    /// Returns whether it can be restored in place.
+    pub fn is_usable(&self) -> bool {
+        self.problem.is_none() && !self.shown.other_guest
+    }
+
+    /// Returns whether one of its disks is a present one.
+    pub fn is_current(&self) -> bool {
+        self.disks.iter().filter_map(|disk| disk.member).any(|member| member.standing == Standing::Present)
+    }
+
+    /// Returns the text that follows an ID which several points share.
+    pub fn qualifier(&self) -> String {
+        let volume = self.disks[0].member.map(|member| member.volume.to_string());
+        self.shown.repository.clone().or(volume).unwrap_or_default()
+    }
+
+    fn first_backup(&self) -> Found<'a> {
+        self.disks[0].backup().expect("the point is a backup")
+    }
 }
 
-/// Returns the usable points of a volume with the findings about its backups, and the source of each point.
-pub(super) fn collect<'a>(
-    cx: &BackupContext<'a>,
-    name: &str,
-) -> Result<(v1::RestorePoints, Vec<Source<'a>>)> {
-    // The backups of the metadata are filed under names that no volume can have.
-    check_volume_name(name)?;
+/// Returns all points, newest first. Consecutive minutes are joined only where they have the same contents.
+pub(super) fn collect<'a>(cx: &BackupContext<'a>, subject: &'a Subject<'a>) -> Vec<Point<'a>> {
     let state = cx.state;
-    let volume = state.volume_named(name).map(|(id, _)| id);
-    let mut snapshots = volume.map(|id| usable_snapshots(state, id)).unwrap_or_default();
-    let latest_snapshot = snapshots.iter().copied().find(|key| may_be_latest(&state.snapshots()[key]));
-    let Candidates { backups, mut has_latest, damaged } = candidates(cx, name);
-
-    // Both lists keep their own order, whatever their dates say.
-    let mut sources = Vec::new();
-    for found in backups {
-        let newer = snapshots.iter().take_while(|key| is_listed_before(cx, **key, found)).count();
-        sources.extend(snapshots.drain(..newer).map(Source::Snapshot));
-        sources.push(Source::Backup(found));
-    }
-    sources.extend(snapshots.into_iter().map(Source::Snapshot));
-
-    let mut listed =
-        v1::RestorePoints { volume: name.into(), exists: volume.is_some(), ..Default::default() };
-    for source in &sources {
-        listed.points.push(match *source {
-            Source::Snapshot(key) => v1::RestorePoint {
-                name: state.snapshot_name(key.0, key.1),
-                repository: None,
-                taken_ms: state.snapshots()[&key].created_ms,
-                latest: latest_snapshot == Some(key),
-            },
-            Source::Backup(Found { repository, backup }) => v1::RestorePoint {
-                name: backup.id.clone(),
-                repository: Some(repository.into()),
-                taken_ms: backup.taken_ms,
-                // Only the first backup can be the latest.
-                latest: std::mem::take(&mut has_latest),
-            },
-        });
-    }
-    if !damaged.is_empty() {
-        listed
-            .findings
-            .push(format!("These backups are damaged, and are not offered: {}", abbreviate(&damaged)));
-    }
-    if let Some(repository) = repository_of_predecessor(cx, name) {
-        listed.findings.push(format!(
-            "An earlier volume with this name has backups, which only `blockctl backup restore` can restore. \
-             To see them, run: blockctl backup list {name} --repository {repository}"
-        ));
-    }
-    Ok((listed, sources))
-}
-
-/// Returns the snapshots that can be restored, newest first.
-fn usable_snapshots(state: &MetaState, volume: VolumeId) -> VecDeque<SnapshotKey> {
-    let mut usable = VecDeque::new();
-    if is_unreadable(state, volume) {
-        return usable;
-    }
-    for (key, row) in state.snapshots_of(volume) {
-        let is_empty_marker = row.purpose() == SnapshotPurpose::Incomplete;
-        if row.state() == SnapshotState::Sealed && !is_empty_marker && !state.is_view_damaged(key) {
-            usable.push_front(key);
+    let volumes = subject.members.iter().map(|member| member.volume);
+    let finder = Finder {
+        state,
+        subject,
+        uuid: subject.present_record(state).map_or("", |record| &record.uuid),
+        unreadable: volumes.filter(|volume| is_unreadable(state, *volume)).collect(),
+    };
+    // Snapshots and backups keep their own order, whatever their dates say.
+    let mut ordered = merge(finder.snapshots(), finder.backups(cx), |snapshot, backup| {
+        let first = backup.first_backup().backup;
+        let position = first.position.filter(|_| cx.origin_or_heir(first).is_some());
+        let same_disk = snapshot.disks.iter().find(|disk| disk.name == backup.disks[0].name);
+        match same_disk.and_then(Disk::view).zip(position) {
+            Some((view, position)) => Position { branch: view.0.0, generation: view.1.0 } >= position,
+            None => snapshot.shown.taken_ms >= first.taken_ms,
         }
+    });
+    let mut uses = BTreeMap::<String, usize>::new();
+    for point in &ordered {
+        *uses.entry(point.shown.id.clone()).or_default() += 1;
     }
-    usable
+    for point in ordered.iter_mut().filter(|point| uses[&point.shown.id] > 1) {
+        point.shown.id = format!("{}:{}", point.shown.id, point.qualifier());
+    }
+    let mut dated = finder.trash();
+    dated.extend(finder.replaced_states());
+    dated.extend(finder.minutes());
+    dated.sort_by_key(|point| Reverse(point.shown.taken_ms));
+    merge(dated, ordered, |first, second| first.shown.taken_ms >= second.shown.taken_ms)
 }
 
-/// A safety snapshot holds the damage that an earlier recovery has replaced, and an import has not reached its end yet.
+fn merge<T>(first: Vec<T>, second: Vec<T>, precedes: impl Fn(&T, &T) -> bool) -> Vec<T> {
+    let mut first = first.into_iter().peekable();
+    let mut all = Vec::new();
+    for item in second {
+        all.extend(std::iter::from_fn(|| first.next_if(|other| precedes(other, &item))));
+        all.push(item);
+    }
+    all.extend(first);
+    all
+}
+
+pub(super) fn is_unreadable(state: &MetaState, volume: VolumeId) -> bool {
+    state.any_volume(volume).is_some_and(|row| state.survey(row.branch).unavailable > 0)
+}
+
+/// A safety snapshot holds the damage that an earlier restore has replaced, and an import has not reached its end yet.
 /// The contents of a recalled snapshot are older than its place in the history.
 fn may_be_latest(snapshot: &Snapshot) -> bool {
     let is_recalled = snapshot.marks.as_ref().is_some_and(|marks| marks.recalled);
     !is_recalled && !matches!(snapshot.purpose(), SnapshotPurpose::Safety | SnapshotPurpose::Import)
 }
 
-/// Returns whether the snapshot is at least as new as the backup.
-fn is_listed_before(cx: &BackupContext, key: SnapshotKey, found: Found) -> bool {
-    match found.backup.position.filter(|_| cx.origin_or_heir(found.backup).is_some()) {
-        Some(position) => Position { branch: key.0.0, generation: key.1.0 } >= position,
-        None => cx.state.snapshots()[&key].created_ms >= found.backup.taken_ms,
+/// Adds a disk to the first of the sets that has none of its name.
+fn add_to_sets<'a>(sets: &mut Vec<Vec<Disk<'a>>>, disk: Disk<'a>) {
+    match sets.iter_mut().find(|set| set.iter().all(|other| other.name != disk.name)) {
+        Some(set) => set.push(disk),
+        None => sets.push(vec![disk]),
     }
 }
 
-fn is_unreadable(state: &MetaState, volume: VolumeId) -> bool {
-    state.survey(state.volumes()[&volume].branch).unavailable > 0
+struct Finder<'a> {
+    state: &'a MetaState,
+    subject: &'a Subject<'a>,
+    /// That of the existing guest, or empty.
+    uuid: &'a str,
+    unreadable: BTreeSet<VolumeId>,
 }
 
-/// Returns the problems of a live volume, each with its remedy.
-fn diagnose(view: &View, id: VolumeId) -> Vec<String> {
-    let mut volume = volume_view(view, id);
-    note_suspect_drives(view, &mut volume);
-    let name = &volume.name;
-    let is_readable = !is_unreadable(view.state, id);
-    let is_damaged = volume.state() == v1::VolumeState::Damaged;
-
-    let mut findings = Vec::from_iter(volume.hold.iter().map(|hold| format!("It is {}", hold.reason)));
-    findings.extend(volume.faults.iter().map(|fault| format!("Fault: {}", fault.describe(""))));
-    if !is_readable {
-        let advice =
-            "If you can, start their nodes, which loses nothing. Otherwise see docs/guides/lost-replicas.md";
-        findings.push(format!(
-            "Some chunks have no reachable in-sync replica, so its snapshots are unusable too. {advice}"
-        ));
-    } else if let Some(lost) = volume.lost_data.as_ref().filter(|_| is_damaged) {
-        findings.push(format!("It has lost data: {}", abbreviate_ranges(&lost.ranges)));
-        // This response is the list of the other options.
-        let advice = lost.advice.trim_end_matches(other_options(name).as_str());
-        findings.push(format!("To end the error, {advice}"));
-    } else if volume.unhealthy_chunks > 0 {
-        findings.push("It is degraded but has all its data, so this needs no restore".into());
-    }
-    if volume.bad_blocks > 0 && !is_damaged {
-        findings.push(format!(
-            "It has {}. To repair them, run: blockctl volume verify {name} --repair",
-            count(volume.bad_blocks, "bad block")
-        ));
-    }
-    let blocked = volume.session.iter().filter(|session| !session.wait_reason.is_empty());
-    findings.extend(blocked.map(|session| format!("Its I/O is blocked: {}", session.wait_reason)));
-    if findings.is_empty() {
-        findings.push("Its replicas are healthy, so any damage was written by its guest".into());
+impl<'a> Finder<'a> {
+    fn disk(&self, member: &'a Member, view: Option<ViewKey>) -> Disk<'a> {
+        let size = view.map_or(self.state.size_of(member.volume), |view| self.state.snapshots()[&view].size);
+        let source = view.map_or(Source::Volume, Source::View);
+        Disk { name: &member.name, slot: &member.slot, size, member: Some(member), source }
     }
 
-    if is_readable && volume.rewind.as_ref().is_some_and(|history| !history.ranges.is_empty()) {
-        findings
-            .push(format!("It can also return to a recent minute: blockctl volume rewind {name} --to TIME"));
-        if volume.rewind.as_ref().is_some_and(|history| !history.damaged.is_empty()) {
-            findings
-                .push(format!("Some minutes have lost data. To see them, run: blockctl volume show {name}"));
+    fn minutes(&self) -> Vec<Point<'a>> {
+        let mut instants = BTreeMap::<_, Vec<_>>::new();
+        for member in &self.subject.members {
+            for (view, minutes) in self.state.history(member.volume) {
+                let instant = (minutes.first_ms, self.state.snapshots()[&view].group.ok_or(view));
+                instants.entry(instant).or_default().push((minutes.last_ms, self.disk(member, Some(view))));
+            }
+        }
+        let mut points = Vec::new();
+        for ((mut first_ms, _), disks) in instants {
+            // The point of an idle disk is still extended after another disk has left the guest.
+            for last_ms in BTreeSet::from_iter(disks.iter().map(|(last_ms, _)| *last_ms)) {
+                let lasting = disks.iter().filter(|(end, _)| *end >= last_ms).map(|(_, disk)| disk.clone());
+                let mut point =
+                    Point::new(PointKind::Minute, format_minute(last_ms), last_ms, lasting.collect());
+                point.shown.first_ms = Some(first_ms);
+                points.push(self.judge(point));
+                first_ms = last_ms + MINUTE;
+            }
+        }
+        points
+    }
+
+    fn snapshots(&self) -> Vec<Point<'a>> {
+        let state = self.state;
+        let mut instants = BTreeMap::new();
+        let mut ranks = BTreeMap::new();
+        for member in &self.subject.members {
+            let mut rank = 0;
+            for (view, row) in state.snapshots_of(member.volume) {
+                if row.state() == SnapshotState::Sealed && row.purpose() != SnapshotPurpose::Incomplete {
+                    // This is the date, unless the clock was set back.
+                    rank = row.created_ms.max(rank + 1);
+                    ranks.insert(view, rank);
+                    let instant = row.group.ok_or((&row.name, member.standing));
+                    add_to_sets(instants.entry(instant).or_default(), self.disk(member, Some(view)));
+                }
+            }
+        }
+        let mut sets: Vec<Vec<Disk<'a>>> = instants.into_values().flatten().collect();
+        sets.sort_by_key(|disks| Reverse(disks.iter().filter_map(Disk::view).map(|view| ranks[&view]).max()));
+
+        let mut points = Vec::new();
+        let mut has_latest = false;
+        for disks in sets {
+            let rows =
+                Vec::from_iter(disks.iter().filter_map(Disk::view).map(|view| &state.snapshots()[&view]));
+            let first = rows[0];
+            let is_safety = first.purpose() == SnapshotPurpose::Safety;
+            let kind = if is_safety { PointKind::Replaced } else { PointKind::Snapshot };
+            let mut point = Point::new(kind, format!("@{}", first.name), first.created_ms, disks);
+            point.shown.frozen =
+                rows.iter().any(|row| row.marks.as_ref().is_some_and(|marks| marks.quiesced));
+            let mut point = self.judge(point);
+            if rows.len() > 1 && first.group.is_none() && point.problem.is_none() {
+                point.problem = Some(self.taken_in_turn(&point, &first.name));
+            }
+            point.is_latest = !has_latest
+                && point.is_usable()
+                && may_be_latest(first)
+                && (point.is_current() || !self.subject.exists());
+            has_latest |= point.is_latest;
+            points.push(point);
+        }
+        points
+    }
+
+    /// Explains snapshots that share only their name. Proxmox VE takes such snapshots, and usually freezes or pauses
+    /// the guest meanwhile, but only Proxmox VE knows that, and it has the matching memory and configuration.
+    fn taken_in_turn(&self, point: &Point, name: &str) -> Failure {
+        let each = format!("restore each disk by itself: blockctl restore {} @{name}", point.disks[0].name);
+        let key = &self.subject.key;
+        let fix = match vmid_in(&key.name).filter(|_| key.owner.is_some() && point.is_current()) {
+            Some(vmid) => {
+                let kind = self.subject.present_record(self.state).map(|record| record.kind());
+                let has_root = point.disks.iter().any(|disk| disk.slot == "rootfs");
+                let tool = if has_root || kind == Some(GuestKind::Container) { "pct" } else { "qm" };
+                format!(
+                    "if Proxmox VE took it, run `{tool} rollback {vmid} {name}`, which discards the present state, or \
+                     `{tool} clone {vmid} NEWID --snapname {name} --full` for a copy. Otherwise {each}"
+                )
+            }
+            None => format!("if the guest was stopped, paused or frozen meanwhile, {each}"),
+        };
+        let cause = "its disks were captured one after the other, so blockd cannot tell whether they match";
+        self.problem(ErrorCode::NOT_CAPTURED_TOGETHER, cause).fix(fix)
+    }
+
+    fn trash(&self) -> Vec<Point<'a>> {
+        let state = self.state;
+        let mut trashed =
+            Vec::from_iter(self.subject.members.iter().filter(|member| member.standing == Standing::Trashed));
+        trashed.sort_by_key(|member| Reverse(state.trash()[&member.volume].trashed_index));
+        let record = |member: &Member| guests::latest_record(state, member.volume).map(|(number, _)| number);
+        let mut sets: Vec<Vec<&'a Member>> = Vec::new();
+        for member in trashed {
+            let fits = |later: &&Member| {
+                later.name != member.name
+                    && record(later) == record(member)
+                    && later.created_ms <= member.until_ms
+            };
+            match sets.iter_mut().find(|set| set.iter().all(fits)) {
+                Some(set) => set.push(member),
+                None => sets.push(vec![member]),
+            }
+        }
+        let point = |set: Vec<&'a Member>| {
+            let disks = set.iter().copied().map(|member| self.disk(member, None)).collect();
+            let mut point = Point::new(PointKind::Trash, String::new(), set[0].until_ms, disks);
+            point.shown.id = format!("trash:{}", point.qualifier());
+            self.judge(point)
+        };
+        sets.into_iter().map(point).collect()
+    }
+
+    fn replaced_states(&self) -> Vec<Point<'a>> {
+        let state = self.state;
+        let members = &self.subject.members;
+        let rows = members.iter().filter(|member| !member.has_its_name());
+        let rows = rows.filter_map(|member| replaced(state, member.volume)).map(|row| (row.job, row));
+        let mut points = Vec::new();
+        for (job, row) in BTreeMap::from_iter(rows).into_iter().rev() {
+            // The disks that the restore has left alone are part of the state too.
+            let has_stayed = |member: &Member| {
+                member.has_its_name() && row.branches.contains(&state.volumes()[&member.volume].branch)
+            };
+            let own = members
+                .iter()
+                .filter(|member| member.standing == Standing::Replaced(job) || has_stayed(member));
+            let disks = own.map(|member| self.disk(member, None)).collect();
+            let mut point =
+                self.judge(Point::new(PointKind::Replaced, format!("before:{job}"), row.replaced_ms, disks));
+            self.require_count(&mut point, row.branches.len());
+            points.push(point);
+        }
+        points
+    }
+
+    fn backups(&self, cx: &BackupContext<'a>) -> Vec<Point<'a>> {
+        let subject = self.subject;
+        let mut instants = BTreeMap::new();
+        // Backups of 0.2.0 do not say how many disks their guest had, so only the other backups can tell.
+        let mut undescribed = BTreeSet::new();
+        for &(found, member) in &subject.backups {
+            let backup = found.backup;
+            let member = member.map(|index| &subject.members[index]);
+            let name = member.map_or(backup.volume.as_str(), |member| &member.name);
+            let slot = backup.guest.as_ref().map_or("", |guest| &guest.slot);
+            if backup.guest.is_none() && member.is_none() {
+                undescribed.insert(name);
+            }
+            let disk = Disk { name, slot, size: backup.size, member, source: Source::Backup(found) };
+            let instant = (found.repository, &backup.cluster_id, backup.instant.as_ref().ok_or(&backup.id));
+            add_to_sets(instants.entry(instant).or_default(), disk);
+        }
+        let mut points = Vec::new();
+        for disks in instants.into_values().flatten() {
+            let mut point = Point::new(PointKind::Backup, String::new(), 0, disks);
+            let Found { repository, backup } = point.first_backup();
+            let all = Vec::from_iter(point.disks.iter().filter_map(Disk::backup).map(|found| found.backup));
+            point.shown.id.clone_from(&backup.id);
+            point.shown.taken_ms = backup.taken_ms;
+            point.shown.repository = Some(repository.into());
+            point.shown.frozen =
+                all.iter().any(|entry| entry.guest.as_ref().is_some_and(|guest| guest.frozen));
+            if let Some(damaged) = all.iter().find(|entry| cx.damaged(repository).contains(&entry.id)) {
+                point.problem =
+                    Some(self.problem(ErrorCode::NOT_RECOVERED, format!("backup {} is damaged", damaged.id)));
+            }
+            let guest =
+                backup.guest.as_ref().filter(|guest| !subject.is_disk && guest.name == subject.key.name);
+            if let Some(guest) = guest {
+                point.owner = &guest.owner;
+                point.shown.has_configuration = guest.has_configuration;
+                self.require_count(&mut point, guest.disks as usize);
+            } else if point.disks[0].member.is_none() {
+                self.require(&mut point, undescribed.iter().copied());
+            } else {
+                self.require_contemporaries(&mut point);
+            }
+            point.shown.other_guest = self.is_other_guest(&point, guest.map_or("", |guest| &guest.uuid));
+            points.push(point);
+        }
+        let mut points = order::newest_first(points, Point::first_backup);
+        let usable = points.iter().enumerate().filter(|(_, point)| point.is_usable());
+        let latest = order::latest(usable.map(|(index, point)| (index, point.first_backup())));
+        if let Some(index) = latest {
+            points[index].is_latest = true;
+        }
+        points
+    }
+
+    /// Adds the configuration and the problem of a point within the cluster.
+    fn judge(&self, mut point: Point<'a>) -> Point<'a> {
+        let state = self.state;
+        for disk in &point.disks {
+            let name = disk.name;
+            if disk.member.is_some_and(|member| self.unreadable.contains(&member.volume)) {
+                let cause = format!("parts of disk {name} have no current copy within reach");
+                point.problem = Some(self.problem(ErrorCode::NOT_RECOVERED, cause));
+            } else if disk.view().is_some_and(|view| state.is_view_damaged(view)) {
+                let fix = "choose another point, or save the rest with `blockctl volume clone VOLUME@STATE NEW-NAME`";
+                let cause = format!("this state of disk {name} has lost data");
+                point.problem = Some(self.problem(ErrorCode::NOT_RECOVERED, cause).fix(fix));
+            }
+        }
+        let record = self.subject.newest_record(point.disks.iter().filter_map(|disk| {
+            let member = disk.member?;
+            match disk.view() {
+                Some(view) => guests::record_at(state, member.volume, view),
+                // A disk that has stayed in its place has later records too.
+                None if member.has_its_name() => None,
+                None => guests::latest_record(state, member.volume),
+            }
+        }));
+        if let Some((number, record)) = record {
+            point.record = Some(number);
+            point.owner = &record.owner;
+            point.shown.has_configuration = !record.configuration.is_empty();
+            for disk in &mut point.disks {
+                // The record of one disk may be from before a restore has exchanged another.
+                let by_name = record.disks.iter().find(|recorded| recorded.volume == disk.name);
+                let recorded = record.disks.iter().find(|recorded| disk.is(recorded)).or(by_name);
+                disk.slot = recorded.map_or("", |recorded| &recorded.slot);
+            }
+            let project = project_of(&self.subject.key.name);
+            let missing = Vec::from_iter(record.disks.iter().filter(|recorded| {
+                project_of(&recorded.volume) == project && !point.disks.iter().any(|disk| disk.is(recorded))
+            }));
+            self.require(&mut point, missing.into_iter().map(|recorded| recorded.volume.as_str()));
+        } else {
+            self.require_contemporaries(&mut point);
+        }
+        point.shown.other_guest = self.is_other_guest(&point, record.map_or("", |(_, record)| &record.uuid));
+        point
+    }
+
+    fn is_other_guest(&self, point: &Point, uuid: &str) -> bool {
+        if !uuid.is_empty() && !self.uuid.is_empty() {
+            return uuid != self.uuid;
+        }
+        let continues = |member: &Member| point.disks.iter().any(|disk| disk.is_continued_by(member));
+        self.subject.exists() && !self.subject.present().any(continues)
+    }
+
+    /// Requires the disks that existed at the point's time.
+    fn require_contemporaries(&self, point: &mut Point) {
+        let time = point.shown.taken_ms;
+        let members =
+            self.subject.members.iter().filter(|member| member.created_ms < time && time < member.until_ms);
+        // A volume that a restore has added was created before the switch, and so before the replaced state ended.
+        if point.shown.kind() != PointKind::Replaced || point.disks[0].view().is_some() {
+            self.require(point, members.map(|member| member.name.as_str()));
         }
     }
-    if let Some(guest) = volume.guest().filter(|session| session.state() != v1::SessionState::Closing) {
-        findings.push(format!("It is attached on {}, and must be detached to be replaced", guest.node_name));
+
+    fn require<'n>(&self, point: &mut Point, names: impl Iterator<Item = &'n str>) {
+        let missing = names.filter(|name| point.disks.iter().all(|disk| disk.name != *name));
+        let missing = Vec::from_iter(missing.map(String::from));
+        if !missing.is_empty() {
+            self.mark_incomplete(point, format!("it lacks {}", abbreviate(&missing)));
+        }
     }
-    findings
+
+    fn require_count(&self, point: &mut Point, expected: usize) {
+        let found = point.disks.len();
+        if found < expected {
+            self.mark_incomplete(point, format!("it has only {found} of {expected} disks"));
+        }
+    }
+
+    fn mark_incomplete(&self, point: &mut Point, cause: String) {
+        if !self.subject.is_disk && point.problem.is_none() {
+            let fix = format!(
+                "choose another point, or restore one disk: blockctl timeline {}",
+                point.disks[0].name
+            );
+            point.problem = Some(self.problem(ErrorCode::NOT_CAPTURED_TOGETHER, cause).fix(fix));
+        }
+    }
+
+    fn problem(&self, code: ErrorCode, cause: impl AsRef<str>) -> Failure {
+        Failure::new(code, format!("this point of {} cannot be restored", self.subject.name))
+            .cause(cause)
+            .fix("choose another point")
+    }
 }

@@ -1,14 +1,15 @@
-//! The leader's side of recoveries: it waits for seals, restores and verifications, and proposes the next step.
+//! The leader's side of restores: it waits for seals, tasks and verifications, and proposes the next step.
 //!
 //! Nothing here needs to survive a change of leader. The next one reads each job's checkpoint, and orders the
 //! verification again.
 
+use super::{pending, swap};
 use crate::core::calls::call::Result;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::placement::plan::Plan;
 use crate::features::volumes::clone::plan_rollback;
 use crate::registry::Context;
-use crate::stored::{RecoverJob, RecoverProgress, RecoverStage, RecoverStep};
+use crate::stored::{Phase, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, VolumeCreate};
 use errors::{ErrorCode, Failure, exit};
 use proto::text::drive_id;
 use proto::{BranchId, JobId, RequestId, Span, Time};
@@ -24,6 +25,8 @@ const SESSION_PATIENCE: Span = Span::secs(10);
 const RESTART_DELAY: Span = Span::secs(3);
 /// The job fails after this many early ends, because each new attempt reads the whole volume.
 const INTERRUPTIONS_MAX: u8 = 10;
+/// How long the job waits for a host of Proxmox VE to claim the first step, or to unlock the guest after a failure.
+const HOST_PATIENCE: Span = Span::secs(60);
 
 /// The pending recoveries.
 #[derive(Debug, Default)]
@@ -54,8 +57,9 @@ enum Next {
     /// Waits for a change of the state.
     Wait,
     Pause(Span),
-    /// Proposes the step. Only that of a rollback has a plan that is not empty.
-    Step(Plan),
+    Step,
+    RollBack(Vec<Plan>),
+    Switch(Vec<VolumeCreate>),
 }
 
 impl Recoveries {
@@ -115,10 +119,23 @@ impl Run {
             return;
         }
         let next = match self.progress.stage() {
-            RecoverStage::Save | RecoverStage::RollBack => self.prepare_rollback(cx),
-            RecoverStage::Restore if self.progress.pending_restore(cx.state).is_some() => Ok(Next::Wait),
-            RecoverStage::Restore => Ok(Next::Step(Plan::default())),
+            RecoverStage::Prepare | RecoverStage::Finish | RecoverStage::Abort | RecoverStage::Fail => {
+                Ok(self.await_host(cx))
+            }
+            RecoverStage::Restore => {
+                let mut tasks = self.work.disks.iter().filter_map(|disk| disk.task);
+                let has_ended = tasks.any(|task| pending(cx.state, Some(task)).is_none());
+                Ok(if has_ended { Next::Step } else { Next::Wait })
+            }
             RecoverStage::Verify => self.verify(cx),
+            RecoverStage::Save | RecoverStage::Switch | RecoverStage::RollBack => self.prepare_change(cx),
+            RecoverStage::Ready => {
+                let mut volumes =
+                    self.work.disks.iter().filter_map(|disk| cx.state.volumes().get(&disk.volume?));
+                let is_creating =
+                    volumes.any(|row| cx.state.branches()[&row.branch].phase() == Phase::Creating);
+                Ok(if is_creating { Next::Wait } else { Next::Step })
+            }
         };
         let mut step = RecoverStep { job: self.job, version: self.version, ..RecoverStep::default() };
         match next {
@@ -127,29 +144,56 @@ impl Run {
                 self.paused_until = Some(now + span);
                 return;
             }
-            Ok(Next::Step(plan)) => step.plan = plan,
+            Ok(Next::Step) => {}
+            Ok(Next::RollBack(plans)) => step.plans = plans,
+            Ok(Next::Switch(clones)) => step.clones = clones,
             Err(refusal) => step.failure = Some(refusal.failure().into()),
         }
         cx.core.propose_internal(key, step.into());
         self.paused_until = Some(now + POLL_INTERVAL);
     }
 
-    fn prepare_rollback(&self, cx: &Context) -> Result<Next> {
+    fn await_host(&mut self, cx: &Context) -> Next {
+        let Some(task) = pending(cx.state, self.progress.task) else { return Next::Step };
+        self.problem.clear();
+        if cx.core.now.since(self.reported) < HOST_PATIENCE {
+            return Next::Pause(POLL_INTERVAL);
+        }
+        let is_claimed = task.attempts.claims > 0;
+        match self.progress.stage() {
+            RecoverStage::Prepare | RecoverStage::Finish if is_claimed => Next::Wait,
+            // The disks are restored, so giving up would leave them with the wrong configuration.
+            RecoverStage::Finish => {
+                self.problem = "waiting for blockd-backup on the guest's host".into();
+                Next::Wait
+            }
+            _ => Next::Step,
+        }
+    }
+
+    fn prepare_change(&self, cx: &Context) -> Result<Next> {
         let state = cx.state;
-        let (replaced, snapshot) = self.work.check_rollback(state)?;
+        self.work.check(state)?;
         // The core aborts a seal that takes too long, so this wait needs no timeout.
-        if state.branches()[&replaced.branch].sealing.is_some()
-            || cx.core.is_recording(state, replaced.branch)
-        {
+        let is_sealing = |branch: BranchId| {
+            state.branches()[&branch].sealing.is_some() || cx.core.is_recording(state, branch)
+        };
+        if self.work.has_views() && self.work.guarded.iter().any(|guarded| is_sealing(guarded.branch)) {
             return Ok(Next::Wait);
         }
-        if self.progress.stage() == RecoverStage::Save {
-            return Ok(Next::Step(Plan::default()));
-        }
-        match plan_rollback(cx, replaced.volume, snapshot.key()) {
+        let planned = match self.progress.stage() {
+            RecoverStage::Switch => swap::plan_clones(cx, &self.work.disks).map(Next::Switch),
+            RecoverStage::RollBack => {
+                let views = self.work.disks.iter().filter_map(|disk| disk.volume.zip(disk.view));
+                let plans = views.map(|(volume, view)| plan_rollback(cx, volume, view.key()));
+                plans.collect::<Result<Vec<_>>>().map(Next::RollBack)
+            }
+            _ => Ok(Next::Step),
+        };
+        match planned {
             // A new leader may not have heard of the drives yet.
             Err(_) if !cx.core.has_listened_full_period(state) => Ok(Next::Pause(POLL_INTERVAL)),
-            planned => planned.map(Next::Step),
+            planned => planned,
         }
     }
 
@@ -162,7 +206,12 @@ impl Run {
     }
 
     fn verify(&mut self, cx: &mut Context) -> Result<Next> {
-        let branch = self.work.find_restored(cx.state, &self.progress)?.branch;
+        let disk = &self.work.disks[self.progress.verified as usize];
+        let name = &disk.source;
+        let Some(branch) = disk.volume.and_then(|volume| Some(cx.state.volumes().get(&volume)?.branch))
+        else {
+            return Err(self.work.outdated(format!("volume {name} was deleted before it was verified")));
+        };
         self.verification = cx.core.verify(cx.state, branch, self.verification_id(branch), false)?;
         let v1::Verification { started, finished, ref faulty, ref error, .. } = self.verification;
         if started {
@@ -175,13 +224,12 @@ impl Run {
             return Ok(Next::Pause(POLL_INTERVAL));
         }
 
-        let name = self.work.working_name();
         let failure = Failure::new(
             ErrorCode::NOT_RECOVERED,
             format!("the restored volume {name} has failed its verification"),
         )
         .with_exit(exit::FAILURE)
-        .fix(format!("blockctl volume verify {name} --repair, or recover from another snapshot or backup"));
+        .fix(format!("blockctl volume verify {name} --repair, or restore another point"));
         if let Some(first) = faulty.first() {
             let drive = drive_id(first.drive);
             let cause =
@@ -189,7 +237,7 @@ impl Run {
             return Err(failure.cause(cause).into());
         }
         if error.is_empty() {
-            return Ok(Next::Step(Plan::default()));
+            return Ok(Next::Step);
         }
         if self.interruptions + 1 == INTERRUPTIONS_MAX {
             return Err(failure

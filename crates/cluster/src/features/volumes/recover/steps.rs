@@ -1,24 +1,33 @@
-//! Applies the steps of a recovery, and ends its job.
+//! Applies the steps of a restore, and ends its job.
 
-use super::swap;
+use super::subject::proxmox_labels;
+use super::{pending, swap};
+use crate::core::branches::seal::commands::SnapshotOwner;
 use crate::core::calls::call::{Result, invalid};
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::placement::plan::Plan;
-use crate::features::backups::recovery::release_restored;
-use crate::features::projects;
-use crate::features::volumes::check_rollback;
+use crate::features::backups::recovery::{cancel_task, queue_task, release_restored};
 use crate::features::volumes::clone::safety_name;
 use crate::state::MetaState;
 use crate::stored::{
-    ForkPoint, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, ReplacedVolume, RestoredVolume,
-    Rollback, ViewId,
+    DiskRoute, GuardedVolume, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, Rewind, RewindItem,
+    SnapshotItem, VolumeCreate,
 };
-use errors::Failure;
-use proto::{JobId, VolumeId};
+use errors::{ErrorCode, Failure};
+use proto::compat::FeatureLevel;
+use proto::text::{abbreviate, text_if};
+use proto::{JobId, SnapshotId, VolumeId};
 use schema::Any;
+use schema::backups::state::Task;
+use schema::guests::key_of;
 use schema::refusal::AdminRefusal;
-use schema::rows::{NewEvent, RestoreResult};
-use schema::v1::{self, EventKind, JobState};
+use schema::rows::task_work::Work;
+use schema::rows::{GuestPrepared, GuestStep, GuestWork, JobRow, NewEvent, RestoreResult, RestoreWork};
+use schema::selector::PVE_DISK;
+use schema::v1::{self, EventKind, JobKind, JobState, SnapshotPurpose};
+use std::collections::BTreeMap;
+
+const MAY_BE_LOCKED: &str = "the guest may still be locked, which `qm unlock` or `pct unlock` ends";
 
 impl Apply for RecoverStep {
     type Output = bool;
@@ -29,212 +38,385 @@ impl Apply for RecoverStep {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
-        let job = self.job;
-        let row = state.jobs().get(&job).filter(|row| !row.has_ended() && row.version == self.version);
-        let Some(row) = row else { return false };
-        let Some(work) = row.work.get::<RecoverJob>() else { return false };
-        let mut progress: RecoverProgress = row.checkpoint();
-        if let Some(failure) = &self.failure {
-            work.stop(state, at, job, JobState::Failed, failure.clone().into());
-            return true;
-        }
-
-        let stage = progress.stage();
-        let outcome = match stage {
-            RecoverStage::Save => work.save(state, at, &mut progress),
-            RecoverStage::RollBack => work.roll_back(state, at, &self.plan, &mut progress),
-            RecoverStage::Restore => work.take_over(state, &mut progress),
-            RecoverStage::Verify => work.enter_service(state, at, job, &mut progress),
+        let row = pending(state, Some(self.job)).filter(|row| row.version == self.version);
+        let Some(work) = row.and_then(|row| row.work.get::<RecoverJob>()) else { return false };
+        let mut restore = Restore::resume(state, at, self.job, work);
+        let outcome = match &self.failure {
+            Some(failure) => Err(Failure::from(failure.clone()).into()),
+            None => restore.step(state, self),
         };
-        match outcome {
-            Ok(()) if stage == RecoverStage::Verify => work.succeed(state, at, job, progress),
-            Ok(()) => state.change_job(at, job, |row| row.checkpoint = Some(Any::of(&progress))),
-            // Another command has come between the proposal and this one. The leader proposes the step again, and the
-            // new version keeps a late duplicate of this command from succeeding.
-            Err(AdminRefusal::SealBusy { .. } | AdminRefusal::PlacementOutdated) => {
-                state.change_job(at, job, |_| {})
-            }
-            Err(refusal) => work.stop(state, at, job, JobState::Failed, refusal.failure()),
-        }
+        restore.conclude(state, outcome);
         true
     }
-}
 
-impl RecoverProgress {
-    /// Returns the result of the restore, if that is done.
-    fn restore_result(&self, state: &MetaState) -> Option<RestoreResult> {
-        state.jobs().get(&self.restore?).filter(|row| row.state() == JobState::Done)?.result.as_ref()?.get()
+    fn level(&self) -> FeatureLevel {
+        self.clones.iter().map(Apply::level).max().unwrap_or(FeatureLevel::FIRST)
     }
 }
 
-impl RecoverJob {
-    /// Checks that the rollback is possible once no seal is in progress. Returns its volume and its snapshot.
-    pub(super) fn check_rollback(&self, state: &MetaState) -> Result<(ReplacedVolume, ViewId)> {
-        let (replaced, snapshot) =
-            self.replaced.zip(self.snapshot).ok_or_else(|| invalid("it is not a rollback"))?;
-        self.check_replaceable(state, replaced)?;
-        let Some(row) = state.snapshots().get(&snapshot.key()) else {
-            return Err(self.outdated(format!("snapshot {} was deleted", self.point.name)));
-        };
-        projects::check_growth(state, replaced.volume, row.size)?;
-        match check_rollback(state, replaced.volume, replaced.branch, snapshot.key()) {
-            Ok(()) | Err(AdminRefusal::SealBusy { .. }) => Ok((replaced, snapshot)),
-            Err(refusal) => Err(refusal),
+/// A restore during one command, whose date is `at`.
+pub(super) struct Restore {
+    pub job: JobId,
+    pub at: u64,
+    pub work: RecoverJob,
+    pub progress: RecoverProgress,
+}
+
+impl Restore {
+    pub fn resume(state: &MetaState, at: u64, job: JobId, work: RecoverJob) -> Restore {
+        Restore { job, at, work, progress: state.jobs()[&job].checkpoint() }
+    }
+
+    /// Adds the job. If it begins with the switch, a refusal of that is the caller's, also in a dry run.
+    pub fn begin(mut self, state: &mut MetaState, clones: &[VolumeCreate]) -> Result<()> {
+        let is_immediate = self.work.guest.is_none() && self.work.first_stage() == RecoverStage::Switch;
+        if is_immediate {
+            self.switch(state, clones)?;
+        }
+        let target = format!("guest {}", self.work.name);
+        let job = state.add_job(self.at, JobRow::new(JobKind::Recover, target, &self.work));
+        assert_eq!(job, self.job, "the switch starts no job");
+        let mut outcome = Ok(());
+        if self.work.guest.is_some() {
+            self.ask_host(state, GuestStep::Prepare, RecoverStage::Prepare);
+            self.progress.prepare = self.progress.task;
+        } else if !is_immediate {
+            outcome = self.begin_disks(state);
+        }
+        self.conclude(state, outcome);
+        Ok(())
+    }
+
+    fn step(&mut self, state: &mut MetaState, step: &RecoverStep) -> Result<()> {
+        match self.progress.stage() {
+            RecoverStage::Prepare => self.take_preparation(state)?,
+            RecoverStage::Restore => self.take_volumes(state)?,
+            RecoverStage::Verify => {
+                self.progress.verified += 1;
+                if self.progress.verified as usize == self.work.disks.len() {
+                    self.progress.set_stage(RecoverStage::Switch);
+                }
+            }
+            RecoverStage::Save => self.save(state)?,
+            RecoverStage::Switch => self.switch(state, &step.clones)?,
+            RecoverStage::RollBack => self.roll_back(state, &step.plans)?,
+            RecoverStage::Ready if self.work.guest.is_some() => {
+                self.ask_host(state, GuestStep::Finish, RecoverStage::Finish);
+            }
+            RecoverStage::Ready => self.succeed(state),
+            RecoverStage::Finish => {
+                let finished: GuestPrepared = self.result_of(state, self.progress.task)?;
+                self.add_notes(finished.notes);
+                self.succeed(state);
+            }
+            RecoverStage::Abort => self.ask_host(state, GuestStep::Abort, RecoverStage::Fail),
+            RecoverStage::Fail => {
+                let is_locked = self.result_of::<GuestPrepared>(state, self.progress.task).is_err();
+                let failure = Failure::from(self.progress.failure.clone().unwrap_or_default());
+                self.fail(state, failure.cause(text_if(is_locked, MAY_BE_LOCKED)), JobState::Failed);
+            }
+        }
+        Ok(())
+    }
+
+    fn conclude(&mut self, state: &mut MetaState, outcome: Result<()>) {
+        match outcome {
+            Ok(()) if pending(state, Some(self.job)).is_none() => {}
+            // After these refusals, another command has come between the proposal and this one. The leader proposes
+            // the step again, and the new version keeps a late duplicate of this command from succeeding.
+            Ok(()) | Err(AdminRefusal::SealBusy { .. } | AdminRefusal::PlacementOutdated) => {
+                self.store(state)
+            }
+            Err(refusal) => self.stop(state, refusal.failure()),
         }
     }
 
-    /// Returns the restored contents, unless their volume no longer has them.
-    pub(super) fn find_restored(
-        &self,
-        state: &MetaState,
-        progress: &RecoverProgress,
-    ) -> Result<RestoredVolume> {
-        let restored = progress.restored.filter(|restored| state.is_live(restored.branch));
-        restored.ok_or_else(|| {
-            self.outdated("the restored volume was rolled back or deleted before it was verified")
-        })
+    fn store(&self, state: &mut MetaState) {
+        state.change_job(self.at, self.job, |row| {
+            row.work = Any::of(&self.work);
+            row.checkpoint = Some(Any::of(&self.progress));
+        });
     }
 
-    fn save(&self, state: &mut MetaState, at: u64, progress: &mut RecoverProgress) -> Result<()> {
-        let (ReplacedVolume { volume, branch, .. }, _) = self.check_rollback(state)?;
-        let generation = state.branches()[&branch].generation;
-        let name = Some(safety_name(self.safety_id.0));
-        ForkPoint { volume, branch, generation, id: self.safety_id, name }.apply(state, at)?;
-        progress.safety = Some(generation);
-        progress.set_stage(RecoverStage::RollBack);
+    pub fn add_notes(&mut self, notes: impl IntoIterator<Item = String>) {
+        for note in notes {
+            if !self.progress.notes.contains(&note) {
+                self.progress.notes.push(note);
+            }
+        }
+    }
+
+    /// Returns the result of a task that is done, or else its failure.
+    fn result_of<R: prost::Name + Default>(&self, state: &MetaState, task: Option<JobId>) -> Result<R> {
+        let task = task.unwrap_or_default();
+        // A cancelled task may still have the failure of an earlier attempt.
+        let row_if = |end: JobState| state.jobs().get(&task).filter(|row| row.state() == end);
+        if let Some(failure) = row_if(JobState::Failed).and_then(|row| row.failure.clone()) {
+            return Err(Failure::from(failure).into());
+        }
+        let result = row_if(JobState::Done).and_then(|row| row.result.as_ref()?.get::<R>());
+        result.ok_or_else(|| self.work.outdated(format!("job {task} has not completed its part")))
+    }
+
+    fn ask_host(&mut self, state: &mut MetaState, step: GuestStep, stage: RecoverStage) {
+        let model = self.work.guest.clone().unwrap_or_default();
+        let work = GuestWork { step: step.into(), restore: self.job.0, ..model };
+        self.progress.task = Some(queue_task(state, self.at, Work::Guest(work)));
+        self.progress.set_stage(stage);
+    }
+
+    fn take_preparation(&mut self, state: &mut MetaState) -> Result<()> {
+        if let Some((task, claims)) =
+            pending(state, self.progress.task).map(|row| (row.id, row.attempts.claims))
+        {
+            // The leader has given up waiting, but a host may have come first.
+            if claims > 0 {
+                return Ok(());
+            }
+            if self.work.has_configuration() {
+                let message =
+                    format!("no host of Proxmox VE has taken on the restore of {}", self.work.source);
+                let fix =
+                    "start blockd-backup on the guest's host, or restore only the disks with --disks-only";
+                return Err(Failure::new(ErrorCode::CONFIGURATION_NOT_RESTORED, message).fix(fix).into());
+            }
+            cancel_task(state, self.at, task);
+            self.work.guest = None;
+            return self.begin_disks(state);
+        }
+
+        let mut prepared: GuestPrepared = self.result_of(state, self.progress.task)?;
+        self.add_notes(prepared.notes.clone());
+        if self.work.has_configuration() {
+            let disks = self.work.disks.iter_mut().filter(|disk| !disk.slot.is_empty());
+            for (disk, named) in disks.zip(&mut prepared.disks) {
+                // The caller has agreed to replace this volume, and no other.
+                if disk.occupant.is_some() {
+                    named.volume.clone_from(&disk.name);
+                }
+                disk.name.clone_from(&named.volume);
+                disk.labels = proxmox_labels(&prepared.owner, prepared.vmid);
+                disk.labels.insert(PVE_DISK.into(), disk.slot.clone());
+                disk.keeps_labels = false;
+                if self.work.copy || self.work.guarded.is_empty() {
+                    self.work.name = key_of(&disk.name, &disk.labels).name;
+                }
+            }
+        }
+        // The later steps must go to the host that has the lock.
+        if let Some(guest) = &mut self.work.guest {
+            guest.vmid = Some(prepared.vmid);
+            guest.owner = Some(prepared.owner.clone());
+            guest.prepared = Some(prepared);
+        }
+        self.begin_disks(state)
+    }
+
+    fn begin_disks(&mut self, state: &mut MetaState) -> Result<()> {
+        self.work.check_names(state)?;
+        for (index, disk) in self.work.disks.iter_mut().enumerate() {
+            let Some(model) = disk.restore.take() else { continue };
+            disk.source = swap::side_name(&disk.name, index, "restored", self.job)?;
+            let work = RestoreWork { volume: disk.source.clone(), recovery: Some(self.job), ..model };
+            disk.task = Some(queue_task(state, self.at, Work::Restore(work)));
+        }
+        self.progress.set_stage(self.work.first_stage());
         Ok(())
     }
 
-    fn roll_back(
-        &self,
-        state: &mut MetaState,
-        at: u64,
-        plan: &Plan,
-        progress: &mut RecoverProgress,
-    ) -> Result<()> {
-        let (replaced, snapshot) = self.check_rollback(state)?;
-        let safety =
-            progress.safety.filter(|safety| state.snapshots().get(&(replaced.branch, *safety)).is_some());
-        let Some(safety) = safety else {
-            return Err(AdminRefusal::SealAborted { names: vec![self.name.clone()] });
-        };
-        let volume = replaced.volume;
-        let rollback = Rollback {
-            volume,
-            current_branch: replaced.branch,
-            branch: snapshot.branch,
-            generation: snapshot.generation,
-            plan: plan.clone(),
-            safety: Some(safety),
-        };
-        rollback.apply(state, at)?;
-        progress.previous = Some(state.snapshot_name(replaced.branch, safety));
-        progress.restored = Some(RestoredVolume { volume, branch: state.volumes()[&volume].branch });
-        progress.set_stage(RecoverStage::Verify);
+    /// Continues with the volumes of the tasks that have ended. The job table may forget those tasks afterwards.
+    fn take_volumes(&mut self, state: &MetaState) -> Result<()> {
+        for index in 0..self.work.disks.len() {
+            let task = self.work.disks[index].task;
+            if task.is_none() || pending(state, task).is_some() {
+                continue;
+            }
+            let result: RestoreResult = self.result_of(state, task)?;
+            let disk = &mut self.work.disks[index];
+            disk.task = None;
+            disk.volume = Some(VolumeId(result.volume_id));
+            let name = &disk.name;
+            let notes = &mut self.progress.notes;
+            if !result.omitted_properties.is_empty() {
+                let omitted = result.omitted_properties.join(" ");
+                notes.push(format!("Disk {name} lacks the properties that this cluster refuses: {omitted}"));
+            }
+            if !result.unmatched_volumes.is_empty() {
+                // Those volumes may be in other projects.
+                notes.push(format!(
+                    "Some volumes that were captured with {name} have no backup of that instant"
+                ));
+            }
+        }
+        if self.work.disks.iter().all(|disk| disk.task.is_none()) {
+            self.progress.set_stage(RecoverStage::Verify);
+        }
         Ok(())
     }
 
-    /// Continues with the volume of the restore, which has ended. The job table may forget that task afterwards.
-    fn take_over(&self, state: &MetaState, progress: &mut RecoverProgress) -> Result<()> {
-        let restore = progress.restore.unwrap_or_default();
-        let Some(result) = progress.restore_result(state) else {
-            // A cancelled task may still have the failure of an earlier attempt.
-            let failed = state.jobs().get(&restore).filter(|row| row.state() == JobState::Failed);
-            return Err(match failed.and_then(|row| row.failure.clone()) {
-                Some(failure) => Failure::from(failure).into(),
-                None => self.outdated(format!("job {restore} has not completed the restore")),
+    /// Takes one group of safety snapshots, so that they are a point themselves.
+    fn save(&mut self, state: &mut MetaState) -> Result<()> {
+        self.work.check(state)?;
+        let id = self.work.safety_id.0;
+        // The volumes that the switch has brought back have another state than those that it has replaced.
+        let is_second = self.work.guarded.iter().any(|guarded| guarded.safety.is_some());
+        let name = safety_name(id) + &text_if(is_second, "-2");
+        let mut saved = self.work.guarded.clone();
+        let mut items = Vec::new();
+        for guarded in saved.iter_mut().filter(|guarded| guarded.safety.is_none()) {
+            let GuardedVolume { volume, branch, .. } = *guarded;
+            state.check_snapshot_with_features(volume, SnapshotPurpose::Safety)?;
+            guarded.safety = Some(state.branches()[&branch].generation);
+            items.push(SnapshotItem {
+                volume,
+                branch,
+                name: name.clone(),
+                id: SnapshotId(id ^ u128::from(volume.0)),
             });
-        };
-        let volume = VolumeId(result.volume_id);
-        progress.restored =
-            state.volumes().get(&volume).map(|row| RestoredVolume { volume, branch: row.branch });
-        self.find_restored(state, progress)?;
-        if !result.omitted_properties.is_empty() {
-            progress.notes.push(format!(
-                "It lacks the properties that this cluster refuses: {}",
-                result.omitted_properties.join(" ")
-            ));
         }
-        if !result.unmatched_volumes.is_empty() {
-            // Those volumes may be in other projects.
-            progress.notes.push(format!(
-                "Other volumes of its group have no backup of the same instant; see blockctl job show {restore}"
-            ));
-        }
-        progress.set_stage(RecoverStage::Verify);
+        state.begin_seal(self.at, &items, &BTreeMap::new(), 0, SnapshotOwner::Rollback)?;
+        self.work.guarded = saved;
+        let have_names = self.work.disks.iter().all(|disk| disk.route() == DiskRoute::Stay);
+        self.progress.set_stage(if have_names { RecoverStage::RollBack } else { RecoverStage::Switch });
         Ok(())
     }
 
-    fn enter_service(
-        &self,
-        state: &mut MetaState,
-        at: u64,
-        job: JobId,
-        progress: &mut RecoverProgress,
-    ) -> Result<()> {
-        let volume = self.find_restored(state, progress)?.volume;
-        // If the swap is refused, the job ends too, so the volume is released in any case.
-        release_restored(state, at, volume);
-        swap::apply(state, at, job, self, volume, progress)
+    /// Like [`RecoverJob::check`], and also fails if a safety snapshot has been given up.
+    pub fn check_saved(&self, state: &MetaState) -> Result<()> {
+        self.work.check(state)?;
+        for guarded in &self.work.guarded {
+            if guarded.safety.is_some_and(|safety| !state.snapshots().contains_key(&(guarded.branch, safety)))
+            {
+                return Err(AdminRefusal::SealAborted { names: vec![guarded.name.clone()] });
+            }
+        }
+        Ok(())
     }
 
-    fn succeed(&self, state: &mut MetaState, at: u64, job: JobId, progress: RecoverProgress) {
-        let RecoverProgress { previous, notes, .. } = progress;
-        let mut sentences = vec![format!("Recovered volume {} from {}", self.name, self.point.describe())];
-        sentences.extend(previous.iter().map(|previous| format!("The previous contents are in {previous}")));
-        sentences.extend(notes.iter().cloned());
-        let message = sentences.join(". ");
-        state.log_event(at, NewEvent::info(EventKind::VolumeRecoveryEnded, &message));
-        let result = v1::VolumeRecovered {
-            volume: self.name.clone(),
-            point: Some(self.point.clone()),
+    fn roll_back(&mut self, state: &mut MetaState, plans: &[Plan]) -> Result<()> {
+        self.check_saved(state)?;
+        let mut plans = plans.iter().cloned();
+        let views = self.work.disks.iter().filter_map(|disk| disk.volume.zip(disk.view));
+        let items = views.map(|(volume, point)| {
+            let guarded = self.work.guarded.iter().find(|guarded| guarded.volume == volume)?;
+            Some(RewindItem {
+                volume,
+                safety: (guarded.branch, guarded.safety?).into(),
+                point,
+                plan: plans.next()?,
+            })
+        });
+        let items =
+            items.collect::<Option<Vec<_>>>().ok_or_else(|| invalid("the step does not fit its job"))?;
+        Rewind { items }.apply(state, self.at)?;
+        for disk in &mut self.work.disks {
+            disk.view = None;
+        }
+        self.progress.previous = Some(format!("@{}", safety_name(self.work.safety_id.0)));
+        self.progress.is_switched = true;
+        self.progress.set_stage(RecoverStage::Ready);
+        Ok(())
+    }
+
+    fn succeed(&self, state: &mut MetaState) {
+        let RecoverJob { name, source, point, copy, disks, .. } = &self.work;
+        let RecoverProgress { previous, notes, .. } = self.progress.clone();
+        let mut message = if *copy {
+            format!("Restored {point} of {source} as {name}")
+        } else {
+            format!("Restored {name} to {point}")
+        };
+        message
+            .extend(previous.iter().map(|previous| format!(". Its previous state is the point {previous}")));
+        state.log_event(self.at, NewEvent::info(EventKind::VolumeRecoveryEnded, &message));
+        message.extend(notes.iter().map(|note| format!(". {note}")));
+        let disks = disks.iter().map(|disk| v1::GuestDisk {
+            volume: disk.name.clone(),
+            slot: disk.slot.clone(),
+            size_bytes: disk.size,
+        });
+        let result = v1::GuestRestored {
+            guest: name.clone(),
+            point: point.clone(),
+            disks: disks.collect(),
             previous,
             notes,
         };
-        state.change_job(at, job, |row| {
+        state.change_job(self.at, self.job, |row| {
             row.message = message;
             row.result = Some(Any::of(&result));
             row.set_state(JobState::Done);
         });
     }
 
-    /// Ends the job without success. It keeps the restored contents, and adds to `failure` where everything is.
-    pub(super) fn stop(
-        &self,
-        state: &mut MetaState,
-        at: u64,
-        job: JobId,
-        end: JobState,
-        mut failure: Failure,
-    ) {
-        let progress: RecoverProgress = state.jobs()[&job].checkpoint();
-        // The restore may be done although the step that takes its volume over has not been applied.
-        let delivered = progress.restore_result(state).map(|result| VolumeId(result.volume_id));
-        let restored = progress.restored.map(|restored| restored.volume).or(delivered);
-        if let Some(volume) = restored {
-            release_restored(state, at, volume);
+    /// Forgets the unused keys, and releases the volumes that were read from backups. Returns their names.
+    fn release(&mut self, state: &mut MetaState) -> Vec<String> {
+        for disk in &mut self.work.disks {
+            disk.key = None;
         }
-
-        // Restored metadata does not know how far the job has come.
-        if end != JobState::Aborted {
-            if let Some(previous) = &progress.previous {
-                failure =
-                    failure.cause(format!("it was rolled back, and its previous contents are in {previous}"));
-            } else {
-                if self.replaced.is_some() {
-                    failure = failure.cause(format!("the job has not changed volume {}", self.name));
-                }
-                if restored.is_some_and(|volume| state.volumes().contains_key(&volume)) {
-                    failure =
-                        failure.cause(format!("the restored contents are in volume {}", self.working_name()));
-                }
+        let mut names = Vec::new();
+        for disk in self.work.disks.iter().filter(|disk| disk.backup.is_some()) {
+            // A task may be done although the step that takes its volume over has not been applied.
+            let delivered = self.result_of::<RestoreResult>(state, disk.task).ok();
+            if let Some(volume) = disk.volume.or(delivered.map(|result| VolumeId(result.volume_id))) {
+                release_restored(state, self.at, volume);
+                names.extend(state.volumes().contains_key(&volume).then(|| disk.source.clone()));
             }
         }
-        let text = format!("Job {job} (recover volume {}) has ended: {}", self.name, failure.summary());
-        state.log_event(at, NewEvent::warning(EventKind::VolumeRecoveryEnded, &text));
-        state.change_job(at, job, |row| {
+        names
+    }
+
+    /// Gives the restore up. It keeps all contents, and adds to `failure` where they are.
+    pub fn stop(&mut self, state: &mut MetaState, mut failure: Failure) {
+        let delivered = self.release(state);
+        // A cancelled task never succeeds, and its daemon erases its volume. The job need not wait for that.
+        for task in self.work.disks.iter().filter_map(|disk| disk.task).chain(self.progress.task) {
+            cancel_task(state, self.at, task);
+        }
+        if self.progress.is_switched {
+            let names = abbreviate(&Vec::from_iter(self.work.disks.iter().map(|disk| disk.name.clone())));
+            let condition = if self.work.has_views() { "in place, but not rolled back" } else { "restored" };
+            failure = failure.cause(format!("the disks are {condition}: {names}"));
+            if let Some(previous) = &self.progress.previous {
+                failure = failure.cause(format!("the previous state is the point {previous}"));
+            }
+        } else {
+            if !self.work.guarded.is_empty() {
+                failure = failure.cause(format!("the job has not changed {}", self.work.name));
+            }
+            if !delivered.is_empty() {
+                failure = failure.cause(format!("the restored contents are in {}", abbreviate(&delivered)));
+            }
+        }
+
+        let prepare = self.progress.prepare.and_then(|task| state.jobs().get(&task));
+        let is_unclaimed =
+            prepare.is_some_and(|row| row.state() == JobState::Cancelled && row.attempts.claims == 0);
+        if self.work.guest.is_none() || is_unclaimed {
+            self.fail(state, failure, JobState::Failed);
+        } else {
+            self.progress.failure = Some(failure.into());
+            self.progress.set_stage(RecoverStage::Abort);
+            self.store(state);
+        }
+    }
+
+    /// Ends a job that restored metadata has brought back. It may have ended long ago, and a guest may be using its
+    /// result. Its pending tasks look after themselves.
+    pub fn abandon(mut self, state: &mut MetaState) {
+        self.release(state);
+        let failure = Task::revival().cause(text_if(self.work.guest.is_some(), MAY_BE_LOCKED));
+        self.fail(state, failure, JobState::Aborted);
+    }
+
+    fn fail(&self, state: &mut MetaState, failure: Failure, end: JobState) {
+        let text =
+            format!("Job {} (restore {}) has ended: {}", self.job, self.work.source, failure.summary());
+        state.log_event(self.at, NewEvent::warning(EventKind::VolumeRecoveryEnded, &text));
+        self.store(state);
+        state.change_job(self.at, self.job, |row| {
             row.failure = Some(failure.into());
-            row.set_state(end);
+            row.set_state(if row.cancel_requested { JobState::Cancelled } else { end });
         });
     }
 }

@@ -3,15 +3,15 @@
 use crate::Op;
 use crate::stored::branch_job::BranchWork;
 use crate::stored::{
-    Consolidate, Consolidation, DetachParent, Flatten, JobCancel, PolicyAttach, PolicyCreate, PolicyRun,
-    SnapshotDelete, SnapshotItem,
+    Consolidate, Consolidation, DetachParent, Flatten, JobCancel, PolicyRun, SnapshotDelete, SnapshotItem,
 };
 use crate::testing::fleet::{Fleet, Purpose, drive};
+use crate::testing::plans::daily_plan_op;
 use crate::testing::requests::{delete_snapshot_request, rollback_request, snapshot_request};
 use crate::testing::*;
 use proto::control::{JobBlocker, MetaRefusal, MetaRequest, MetaResponse};
 use proto::{BranchId, JobId, Level, NodeId, ScheduleId, SnapshotId, Span, VolumeId};
-use schedule::{Retention, Schedule};
+use schedule::Retention;
 use schema::v1::{JobState, WaitFor};
 
 const SIZE: u64 = 40 * MIB;
@@ -71,12 +71,11 @@ fn only_snapshots_that_expire_let_a_consolidation_start() {
     let (mut world, volume, old, new) = rolled_back();
     (1..=3).for_each(|n| delete(&mut world, old, n));
     let policy = ScheduleId(world.state.header().last_schedule + 1);
-    let schedules = vec![Schedule::parse("daily").expect("valid")];
     let retention = Retention { last: 2, ..Retention::default() };
-    let create = PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention, max_snapshots: 2 };
+    let create = daily_plan_op(&world.state, "cluster", retention);
     let item = SnapshotItem { volume, branch: new, name: "auto".into(), id: SnapshotId(9) };
     let run = PolicyRun { policy, items: vec![item], slot_ms: world.at_ms + 86_400_000 };
-    for op in [Op::from(create), PolicyAttach { policy, volume }.into(), run.into()] {
+    for op in [Op::from(create), run.into()] {
         world.admin(op).expect("accepted");
     }
     assert!(world.retained(new) == [1] && world.state.due_consolidation(new).is_some());

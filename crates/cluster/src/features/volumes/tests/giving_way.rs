@@ -45,7 +45,7 @@ impl Site {
         let mut volumes = Vec::new();
         for (number, shape) in shapes.iter().enumerate() {
             let branch = fleet.ready(&format!("v{number}"), 16);
-            fleet.configure(&format!("v{number}"), "rewind=24h").expect("the volume exists");
+            fleet.set_rewind(&format!("v{number}"), "24h");
             fleet.guest(1, branch);
             volumes.push((branch, *shape));
         }

@@ -68,13 +68,13 @@ fn a_member_sees_the_losses_of_its_project_and_no_foreign_name() {
 }
 
 #[test]
-fn the_list_of_restore_points_does_not_refer_to_itself() {
+fn the_timeline_does_not_refer_to_itself() {
     let mut fleet = Fleet::new(3);
     fleet.ready("v", 16);
     lose(&mut fleet, "v", true);
-    assert!(fleet.show("v").lost_data.unwrap().advice.ends_with("blockctl volume recover v"));
-    let request = v1::ListRestorePointsRequest { name: "v".into() };
-    let response = fleet.admin(Request::new(rpc::ListRestorePoints, request));
-    let text = message_of(rpc::ListRestorePoints, response).findings.join("\n");
-    assert!(text.contains("rewrite or discard") && !text.contains("volume recover"), "{text}");
+    assert!(fleet.show("v").lost_data.unwrap().advice.ends_with("blockctl timeline v"));
+    let request = v1::ShowTimelineRequest { name: "v".into() };
+    let response = fleet.admin(Request::new(rpc::ShowTimeline, request));
+    let text = message_of(rpc::ShowTimeline, response).findings.join("\n");
+    assert!(text.contains("rewrite or discard") && !text.contains("blockctl timeline"), "{text}");
 }

@@ -13,7 +13,6 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::volumes::commands::check_delete;
 use crate::features::{keys, projects, snapshots};
-use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{TrashEvict, Trashed, Volume, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
 use proto::{BranchId, DriveId, LogIndex, VolumeId};
@@ -79,10 +78,6 @@ impl Apply for VolumeRestore {
         state.restart_age(id);
         state.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
         Ok(AdminResponse::of(&v1::VolumeCreated { id: id.0 }))
-    }
-
-    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
-        projects::check_window_as(view.state, self.volume, &self.name)
     }
 }
 

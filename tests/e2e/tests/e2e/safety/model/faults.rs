@@ -106,11 +106,11 @@ impl World {
     /// Sets all clocks of the first cluster 100 days ahead, or right again.
     pub fn jump(&mut self) -> Result<()> {
         // A run that the jump makes due would add backups that the model does not know.
-        self.order("backup policy delete p")?;
+        self.order("plan delete p")?;
         self.ahead_days = 100 - self.ahead_days;
         eprintln!("  the clocks are {} days ahead", self.ahead_days);
         self.restart("all")?;
-        self.create_policy()?;
+        self.set_plan()?;
         self.apply_rules()
     }
 
@@ -139,6 +139,7 @@ impl World {
 
     /// Fills the drives with a volume, and moves that to the trash. The other guests must then be able to write.
     pub fn fill_the_drives(&mut self) -> Result<()> {
+        self.order("plan set exempt --for guest:hungry --for guest:filler --rewind none")?;
         self.order("volume create hungry --size 16MiB")?;
         self.order("volume create filler --size 256MiB")?;
         let mut filler = site::open(&self.first, "filler")?;

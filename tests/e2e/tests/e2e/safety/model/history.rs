@@ -49,9 +49,9 @@ impl World {
         }
         let replaced = vec![1; self.volumes[&name].data.len()];
         site::fill(&self.first, &name, &replaced)?;
-        let rewound = self.order(&format!("volume rewind {name} --to {}", format_minute(minute_ms)))?;
+        let rewound = self.order(&format!("restore {name} {}", format_minute(minute_ms)))?;
         self.volume(&name).data = data;
-        site::check(&self.first, rewound.string("previous/0")?, &replaced)?;
+        site::check(&self.first, &format!("{name}{}", rewound.string("previous")?), &replaced)?;
         self.check(&name)
     }
 }

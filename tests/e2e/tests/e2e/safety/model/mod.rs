@@ -24,7 +24,7 @@ const OPERATIONS: [(usize, Operation); 15] = [
     (1, World::grow),
     (2, World::rename),
     (2, World::reuse_name),
-    (3, World::run_policy),
+    (3, World::run_plan),
     (1, World::back_up),
     (2, World::restore),
     (2, World::archive_and_recall),
@@ -37,11 +37,11 @@ const OPERATIONS: [(usize, Operation); 15] = [
 fn run(seed: u64, steps: usize, is_long: bool) -> Result<()> {
     let mut world = World::start(seed, if seed.is_multiple_of(10) { 3 } else { 1 })?;
     let choices = Vec::from_iter(OPERATIONS.iter().flat_map(|(weight, operation)| vec![*operation; *weight]));
-    world.create_policy()?;
+    world.set_plan()?;
     world.create("vm-0")?;
     world.create("vm-1")?;
     world.snapshot()?;
-    world.run_policy()?;
+    world.run_plan()?;
     for step in 0..steps {
         let operation = choices[world.below(choices.len())];
         world.observing(operation)?;

@@ -14,7 +14,7 @@ const SIZE: usize = 1536 << 10;
 
 impl World {
     pub fn create(&mut self, name: &str) -> Result<()> {
-        self.order(&format!("volume create {name} --size {SIZE} --set rewind=1h"))?;
+        self.order(&format!("volume create {name} --size {SIZE}"))?;
         self.add(name, vec![0; SIZE]);
         self.change(name)
     }
@@ -66,7 +66,11 @@ impl World {
 
     pub fn roll_back(&mut self) -> Result<()> {
         let Some((name, snapshot, data)) = self.pick_snapshot() else { return Ok(()) };
-        self.order(&format!("volume rollback {name}@{snapshot}"))?;
+        if self.volumes[&name].serial.is_multiple_of(2) {
+            self.order(&format!("restore {name} @{snapshot}"))?;
+        } else {
+            self.order(&format!("volume rollback {name}@{snapshot}"))?;
+        }
         self.volume(&name).data = data;
         Ok(())
     }
@@ -112,7 +116,7 @@ impl World {
         self.create(&name)
     }
 
-    fn note_backups(&mut self, jobs: &[Value], by_policy: bool) -> Result<()> {
+    fn note_backups(&mut self, jobs: &[Value], by_plan: bool) -> Result<()> {
         for job in jobs {
             for entry in job.list("result/backups")? {
                 // The others are backups of the metadata.
@@ -122,13 +126,13 @@ impl World {
                     id: entry.string("id")?.into(),
                     serial,
                     data: volume.data.clone(),
-                    by_policy,
+                    by_plan,
                 });
                 let own = self
                     .backups
                     .iter()
                     .enumerate()
-                    .filter(|(_, backup)| backup.by_policy && backup.serial == serial);
+                    .filter(|(_, backup)| backup.by_plan && backup.serial == serial);
                 if let Some((expired, _)) = own.rev().nth(KEEP_LAST) {
                     self.backups.remove(expired);
                 }
@@ -137,9 +141,9 @@ impl World {
         Ok(())
     }
 
-    pub fn run_policy(&mut self) -> Result<()> {
+    pub fn run_plan(&mut self) -> Result<()> {
         self.write()?;
-        let jobs = self.complete("backup create --policy p")?;
+        let jobs = self.complete("backup create --plan p")?;
         self.note_backups(&jobs, true)
     }
 
@@ -170,7 +174,7 @@ impl World {
         let archived = self.complete(&format!("volume move {name} --tier cold"))?;
         let id = archived[0].string("result/backup")?.into();
         let volume = &self.volumes[&name];
-        self.backups.push(Backup { id, serial: volume.serial, data: volume.data.clone(), by_policy: false });
+        self.backups.push(Backup { id, serial: volume.serial, data: volume.data.clone(), by_plan: false });
         if self.below(2) == 0 {
             self.enlarge(&name)?;
         }

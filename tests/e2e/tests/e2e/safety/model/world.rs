@@ -8,7 +8,7 @@ use e2e::{Cluster, eventually};
 use rand::{RngCore, SeedableRng};
 use std::collections::BTreeMap;
 
-/// The number of each volume's backups that the policy retains.
+/// The number of each volume's backups that the plan retains.
 pub const KEEP_LAST: usize = 2;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub struct Backup {
     /// The [`Volume::serial`] of its volume.
     pub serial: usize,
     pub data: Vec<u8>,
-    pub by_policy: bool,
+    pub by_plan: bool,
 }
 
 pub struct World {
@@ -71,9 +71,9 @@ impl World {
         })
     }
 
-    pub fn create_policy(&self) -> Result<()> {
+    pub fn set_plan(&self) -> Result<()> {
         self.order(&format!(
-            "backup policy create p --volumes vm-* --schedule yearly --keep-last {KEEP_LAST}"
+            "plan set p --for cluster --rewind 1h --backups yearly --keep-backups last={KEEP_LAST}"
         ))
         .map(drop)
     }

@@ -2,12 +2,14 @@
 
 use super::{backup, names, selected, site, store};
 use crate::features::keys;
-use crate::stored::{RecoverProgress, RecoverStage, RecoverStep, SealAbort, User, UserCreate, VolumeGrant};
+use crate::stored::{
+    RecoverJob, RecoverProgress, RecoverStage, RecoverStep, SealAbort, User, UserCreate, VolumeGrant,
+};
 use crate::testing::fleet::{Fleet, Purpose, drive, user};
 use crate::testing::message_of;
 use crate::testing::requests::{
-    attach_policy_request, balance_request, cancel_request, commit_request, delete_request, hold_request,
-    policy_request, quota_request, rename_request, snapshot_request,
+    balance_request, cancel_request, commit_request, delete_request, hold_request, quota_request,
+    rename_request, snapshot_request,
 };
 use crate::{AdminResponse, MetaState, Request, ServiceEvent};
 use errors::{ErrorCode, Failure};
@@ -31,21 +33,21 @@ fn site_with_backup(volume: &str) -> Fleet {
     fleet
 }
 
-fn request(name: &str, from: &str, new_name: &str) -> Request {
-    let message = v1::RecoverVolumeRequest {
+pub(super) fn request(name: &str, from: &str, new_name: &str) -> Request {
+    let message = v1::RestoreGuestRequest {
         name: name.into(),
-        from: from.into(),
+        point: from.into(),
         new_name: new_name.into(),
         ..Default::default()
     };
-    Request::new(rpc::RecoverVolume, message)
+    Request::new(rpc::RestoreGuest, message)
 }
 
-fn start(fleet: &mut Fleet, name: &str, from: &str, new_name: &str) -> JobId {
-    JobId(message_of(rpc::RecoverVolume, fleet.admin_delayed(request(name, from, new_name))).id)
+pub(super) fn start(fleet: &mut Fleet, name: &str, from: &str, new_name: &str) -> JobId {
+    JobId(message_of(rpc::RestoreGuest, fleet.admin_delayed(request(name, from, new_name))).id)
 }
 
-fn progress(fleet: &Fleet, job: JobId) -> RecoverProgress {
+pub(super) fn progress(fleet: &Fleet, job: JobId) -> RecoverProgress {
     fleet.state.jobs()[&job].checkpoint()
 }
 
@@ -53,12 +55,14 @@ fn shown(fleet: &mut Fleet, job: JobId) -> v1::Job {
     fleet.call(rpc::ShowJob, v1::ShowJobRequest { id: job.0 }).unwrap()
 }
 
-fn branch_of(fleet: &Fleet, name: &str) -> BranchId {
+pub(super) fn branch_of(fleet: &Fleet, name: &str) -> BranchId {
     fleet.state.volume_named(name).unwrap().1.branch
 }
 
+/// Returns the first task whose volume the job has not taken over.
 fn restore_task(fleet: &Fleet, job: JobId) -> Task {
-    Task::of(&fleet.state.jobs()[&progress(fleet, job).restore.unwrap()]).unwrap()
+    let work: RecoverJob = fleet.state.jobs()[&job].work.get().unwrap();
+    Task::of(&fleet.state.jobs()[&work.disks.iter().find_map(|disk| disk.task).unwrap()]).unwrap()
 }
 
 /// Creates the volume of the job's restore, as a daemon would. Returns the request that holds it and ends the task.
@@ -81,7 +85,7 @@ fn prepare_restore(fleet: &mut Fleet, job: JobId) -> Request {
     commit_request(v1::BackupCommit { task: Some(row), holds: vec![hold], ..Default::default() })
 }
 
-fn complete_restore(fleet: &mut Fleet, job: JobId) {
+pub(super) fn complete_restore(fleet: &mut Fleet, job: JobId) {
     let commit = prepare_restore(fleet, job);
     fleet.code(commit).unwrap();
 }
@@ -109,7 +113,7 @@ fn answer_verification(fleet: &mut Fleet, outcome: VerifyStatus) -> RequestId {
 }
 
 #[track_caller]
-fn ended(fleet: &mut Fleet, job: JobId, expected: JobState) -> v1::Job {
+pub(super) fn ended(fleet: &mut Fleet, job: JobId, expected: JobState) -> v1::Job {
     fleet.until("the job's end", 10, |fleet| fleet.state.jobs()[&job].has_ended());
     let view = shown(fleet, job);
     assert_eq!(view.state(), expected, "{view:?}");
@@ -118,18 +122,29 @@ fn ended(fleet: &mut Fleet, job: JobId, expected: JobState) -> v1::Job {
 }
 
 #[track_caller]
-fn finish(fleet: &mut Fleet, job: JobId) -> v1::VolumeRecovered {
-    answer_verification(fleet, VerifyStatus::default());
-    ended(fleet, job, JobState::Done).result().unwrap()
+pub(super) fn finish(fleet: &mut Fleet, job: JobId) -> v1::GuestRestored {
+    pass_verifications(fleet, job);
+    let result = ended(fleet, job, JobState::Done).result().unwrap();
+    fleet.settle(20);
+    result
+}
+
+pub(super) fn pass_verifications(fleet: &mut Fleet, job: JobId) {
+    while progress(fleet, job).stage() == RecoverStage::Verify {
+        let before = progress(fleet, job).verified;
+        answer_verification(fleet, VerifyStatus::default());
+        fleet.until("verified", 5, |fleet| progress(fleet, job).verified > before);
+    }
 }
 
 /// Each stage, with a point whose recovery passes through it.
-const STAGES: [(&str, RecoverStage); 5] = [
-    ("v@s", RecoverStage::Save),
-    ("v@s", RecoverStage::RollBack),
-    ("v@s", RecoverStage::Verify),
+const STAGES: [(&str, RecoverStage); 6] = [
+    ("@s", RecoverStage::Save),
+    ("@s", RecoverStage::RollBack),
+    ("@s", RecoverStage::Ready),
     ("b", RecoverStage::Restore),
     ("b", RecoverStage::Verify),
+    ("b", RecoverStage::Switch),
 ];
 
 /// Recovers `v` until the step that ends `stage` is proposed. That step commits only with [`Fleet::commit_stalled`].
@@ -145,15 +160,20 @@ fn stall_at(fleet: &mut Fleet, from: &str, stage: RecoverStage) -> JobId {
     fleet.commit_stalled();
     if stage == RecoverStage::RollBack {
         fleet.commit_stalled();
-    } else if stage == RecoverStage::Verify {
+    } else if matches!(stage, RecoverStage::Verify | RecoverStage::Switch) {
         fleet.commits_stalled = false;
         fleet.commit_stalled();
         answer_verification(fleet, VerifyStatus::default());
         fleet.commits_stalled = true;
     }
-    fleet.until("the step", 2, |fleet| {
-        fleet.uncommitted.iter().any(|(_, command)| command.op.is::<RecoverStep>())
-    });
+    for _ in 0..100 {
+        let is_proposed = fleet.uncommitted.iter().any(|(_, command)| command.op.is::<RecoverStep>());
+        if is_proposed && progress(fleet, job).stage() == stage {
+            break;
+        }
+        fleet.commit_stalled();
+        fleet.run(Span::millis(100));
+    }
     assert_eq!(progress(fleet, job).stage(), stage);
     fleet.commits_stalled = false;
     job
@@ -167,8 +187,8 @@ fn a_snapshot_is_restored_despite_a_full_quota_and_the_previous_contents_are_kep
     let job = start(&mut fleet, "v", "latest-snapshot", "");
     let result = finish(&mut fleet, job);
     assert_ne!(branch_of(&fleet, "v"), old);
-    assert_eq!(names(&mut fleet, "v"), [result.previous(), "v@s"]);
-    assert_eq!(selected(&mut fleet, "v", "latest-snapshot").unwrap(), "v@s");
+    assert_eq!(names(&mut fleet, "v"), [result.previous(), "@s"]);
+    assert_eq!(selected(&mut fleet, "v", "latest-snapshot").unwrap(), "@s");
 }
 
 #[test]
@@ -176,16 +196,16 @@ fn an_attached_volume_is_recovered_only_under_another_name() {
     let mut fleet = site_with_backup("v");
     let old = branch_of(&fleet, "v");
     fleet.guest(1, old);
-    for from in ["v@s", "b"] {
+    for from in ["@s", "b"] {
         assert_eq!(fleet.code(request("v", from, "")), Err(ErrorCode::NOT_RECOVERED));
     }
-    let job = start(&mut fleet, "v", "v@s", "clone");
+    let job = start(&mut fleet, "v", "@s", "clone");
     assert_eq!(finish(&mut fleet, job).previous, None);
     let job = start(&mut fleet, "v", "b", "copy");
     complete_restore(&mut fleet, job);
-    assert_eq!(finish(&mut fleet, job).volume, "copy");
+    assert_eq!(finish(&mut fleet, job).guest, "copy");
     assert_eq!(fleet.show("copy").hold, None);
-    assert_eq!(names(&mut fleet, "v"), ["b", "v@s"], "the backups stay with the volume");
+    assert_eq!(names(&mut fleet, "v"), ["b", "@s"], "the backups stay with the volume");
     assert!(fleet.state.branches()[&old].guest().is_some());
 }
 
@@ -197,17 +217,15 @@ fn the_clone_of_an_encrypted_volume_gets_its_key_at_the_start() {
     fleet.next_inputs.new_key = key(1);
     fleet.create_with("v", 8, "encryption=on").unwrap();
     fleet.code(snapshot_request("v", "s")).unwrap();
-    assert_eq!(fleet.code(request("v", "v@s", "copy")), Err(ErrorCode::KEY_UNAVAILABLE));
-    fleet.next_inputs.new_key = key(2);
-    start(&mut fleet, "v", "v@s", "copy");
+    assert_eq!(fleet.code(request("v", "@s", "copy")), Err(ErrorCode::KEY_UNAVAILABLE));
+    fleet.next_inputs.new_keys = Vec::from_iter(key(2));
+    start(&mut fleet, "v", "@s", "copy");
     assert_eq!(keys::key_of(&fleet.state, branch_of(&fleet, "copy")), Some(DataKeyId(2)));
 }
 
 #[test]
 fn a_backup_takes_the_place_of_the_volume_only_after_its_verification() {
     let mut fleet = site_with_backup("v");
-    fleet.code(policy_request("p", "yearly", 0, 1)).unwrap();
-    fleet.code(attach_policy_request("p", "v")).unwrap();
     fleet.code(quota_request("v", 5)).unwrap();
     let user = User {
         role: Rights::cluster(Role::Nbd),
@@ -221,27 +239,26 @@ fn a_backup_takes_the_place_of_the_volume_only_after_its_verification() {
     let before = fleet.show("v");
 
     let job = start(&mut fleet, "v", "latest-backup", "");
-    assert_eq!(fleet.code(request("v", "v@s", "")), Err(ErrorCode::JOB_RUNNING));
+    assert_eq!(fleet.code(request("v", "@s", "")), Err(ErrorCode::JOB_RUNNING));
     complete_restore(&mut fleet, job);
     let new = branch_of(&fleet, "v-restored-j1");
     assert!(matches!(fleet.try_guest(1, new), Some(MetaRefusal::Held { .. })));
     assert_eq!(fleet.code(delete_request("v-restored-j1", true, false)), Err(ErrorCode::VOLUME_HELD));
     assert!(fleet.read(rpc::ShowReview).items.iter().all(|item| !item.object.contains("restored")));
-    assert_eq!(names(&mut fleet, "v"), ["b", "v@s"]);
+    assert_eq!(names(&mut fleet, "v"), ["b", "@s"]);
 
     let result = finish(&mut fleet, job);
-    assert_eq!(result.previous(), "v-before-j1");
+    assert_eq!(result.previous(), "before:j1");
     assert!(result.notes.is_empty(), "{result:?}");
     let after = fleet.show("v");
     assert_eq!(after.branch, new.0);
     assert_eq!(after.hold, None);
-    assert_eq!(after.policies, before.policies);
     assert_eq!(after.grants, before.grants);
     assert_eq!(after.snapshot_quota, Some(5));
-    assert_eq!(names(&mut fleet, "v"), ["b"]);
+    assert_eq!(names(&mut fleet, "v"), ["before:j1", "b", "@s"]);
     let previous = fleet.show("v-before-j1");
-    assert!(previous.policies.is_empty() && previous.grants.is_empty());
-    assert_eq!(names(&mut fleet, "v-before-j1"), ["v-before-j1@s"]);
+    assert!(previous.grants.is_empty());
+    assert_eq!(names(&mut fleet, "v-before-j1"), ["@s"]);
 }
 
 #[test]
@@ -249,8 +266,8 @@ fn a_project_keeps_its_backups_when_the_replaced_volume_is_erased() {
     let mut fleet = site_with_backup("lab/v");
     let job = start(&mut fleet, "lab/v", "b", "");
     complete_restore(&mut fleet, job);
-    let result = finish(&mut fleet, job);
-    fleet.code(delete_request(result.previous(), true, false)).unwrap();
+    finish(&mut fleet, job);
+    fleet.code(delete_request("lab/v-before-j1", true, false)).unwrap();
 
     fleet.caller = Some(user(Role::Operator, Some("lab")));
     assert_eq!(names(&mut fleet, "lab/v"), ["b"]);
@@ -291,7 +308,6 @@ fn a_new_leader_continues_at_each_stage() {
         fleet.no_quorum = stage == RecoverStage::Verify;
         fleet.commit_stalled();
         fleet.no_quorum = false;
-        assert!(!fleet.state.jobs()[&job].has_ended(), "{from} at {stage:?}");
         assert!(finish(&mut fleet, job).previous.is_some());
         assert_ne!(branch_of(&fleet, "v"), old);
         assert_eq!(fleet.state.branches().len(), 2, "{from} at {stage:?}");
@@ -307,7 +323,7 @@ fn a_cancellation_at_each_stage_keeps_all_contents_and_leaves_no_hold() {
         fleet.code(cancel_request(job)).unwrap();
         fleet.commit_stalled();
         let problem = ended(&mut fleet, job, JobState::Cancelled).problem;
-        if (from, stage) == ("v@s", RecoverStage::Verify) {
+        if (from, stage) == ("@s", RecoverStage::Ready) {
             let safety = progress(&fleet, job).previous.unwrap();
             assert!(problem.contains(&safety) && names(&mut fleet, "v").contains(&safety), "{problem}");
         } else {
@@ -344,7 +360,7 @@ fn a_volume_that_is_used_held_or_renamed_just_before_a_step_is_not_replaced() {
         |fleet, _, _| fleet.code(rename_request("v", "w")).unwrap(),
     ];
     for (from, stage) in
-        [("v@s", RecoverStage::Save), ("v@s", RecoverStage::RollBack), ("b", RecoverStage::Verify)]
+        [("@s", RecoverStage::Save), ("@s", RecoverStage::RollBack), ("b", RecoverStage::Switch)]
     {
         for event in events {
             let mut fleet = site_with_backup("v");
@@ -374,10 +390,10 @@ fn the_rollback_waits_for_the_safety_snapshot_and_fails_without_it() {
     let epoch = fleet.node_mut(1).sessions.remove(&branch).unwrap().epoch;
     fleet.seals_stalled = true;
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
-    let job = start(&mut fleet, "v", "v@s", "");
+    let job = start(&mut fleet, "v", "@s", "");
     assert_eq!(progress(&fleet, job).stage(), RecoverStage::RollBack);
 
-    let generation = progress(&fleet, job).safety.unwrap();
+    let generation = fleet.state.branches()[&branch].sealing.unwrap().generation;
     fleet.apply(SealAbort { branch, generation });
     let failure = ended(&mut fleet, job, JobState::Failed).failure.unwrap();
     assert_eq!(Failure::from(failure).code, ErrorCode::SNAPSHOT_ABORTED);
@@ -397,7 +413,7 @@ fn a_recovery_and_its_restore_end_each_other() {
     row.failure = Some(Failure::new(ErrorCode::BACKUP_DAMAGED, "a pack is missing").into());
     fleet.code(commit_request(v1::BackupCommit { task: Some(row), ..Default::default() })).unwrap();
     let problem = ended(&mut fleet, job, JobState::Failed).problem;
-    assert_eq!(problem, "a pack is missing: the job has not changed volume v");
+    assert_eq!(problem, "a pack is missing: the job has not changed v");
 }
 
 #[test]
@@ -445,18 +461,18 @@ fn a_member_recovers_a_volume_with_the_longest_name_within_the_project() {
     complete_restore(&mut fleet, job);
     fleet.caller = member;
     let result = finish(&mut fleet, job);
-    assert_eq!(fleet.show(result.previous()).snapshots, ["s"]);
+    assert_eq!(names(&mut fleet, &name), [result.previous(), "b", "@s"]);
 }
 
 #[test]
 fn only_an_administrator_recovers_into_a_project_and_its_members_do_not_see_that_job() {
     let mut fleet = site_with_backup("v");
     fleet.caller = Some(user(Role::Operator, None));
-    for from in ["v@s", "b"] {
+    for from in ["@s", "b"] {
         assert_eq!(fleet.code(request("v", from, "lab/copy")), Err(ErrorCode::FORBIDDEN));
     }
     fleet.caller = None;
-    start(&mut fleet, "v", "v@s", "lab/copy");
+    start(&mut fleet, "v", "@s", "lab/copy");
     fleet.caller = Some(user(Role::Admin, Some("lab")));
     assert!(fleet.read(rpc::ListJobs).jobs.is_empty());
 }
@@ -464,7 +480,7 @@ fn only_an_administrator_recovers_into_a_project_and_its_members_do_not_see_that
 #[test]
 fn a_dry_run_starts_nothing() {
     let mut fleet = site_with_backup("v");
-    for (run, from, new_name) in [(1, "v@s", ""), (2, "v@s", "copy"), (3, "b", "")] {
+    for (run, from, new_name) in [(1, "@s", ""), (2, "@s", "copy"), (3, "b", "")] {
         assert_eq!(fleet.dry_run(run, request("v", from, new_name)), Ok(AdminResponse::DryRunPassed));
     }
 }
@@ -477,6 +493,6 @@ fn the_restore_names_its_recovery_although_another_job_has_taken_the_planned_id(
     let token = fleet.begin(902, request("v", "b", ""));
     fleet.commits_stalled = false;
     fleet.commit_stalled();
-    assert_eq!(message_of(rpc::RecoverVolume, fleet.response(token, 0)).id, 2);
+    assert_eq!(message_of(rpc::RestoreGuest, fleet.response(token, 0)).id, 2);
     complete_restore(&mut fleet, JobId(2));
 }

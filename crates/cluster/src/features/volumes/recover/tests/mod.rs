@@ -1,8 +1,11 @@
-//! Tests of recoveries. They write the rows that the backup daemons would.
+//! Tests of timelines and restores. They write the rows that the backup daemons would.
 
+mod guests;
 mod jobs;
 mod points;
+mod proxmox;
 
+use crate::stored::RecoverJob;
 use crate::testing::MIB;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{row_request, snapshot_request};
@@ -49,16 +52,20 @@ fn store(fleet: &mut Fleet, repository: &str, backups: Vec<CatalogEntry>) {
     fleet.code(row_request(&name, &catalog)).unwrap();
 }
 
-fn listed(fleet: &mut Fleet, volume: &str) -> v1::RestorePoints {
-    fleet.call(rpc::ListRestorePoints, v1::ListRestorePointsRequest { name: volume.into() }).unwrap()
+fn listed(fleet: &mut Fleet, name: &str) -> Vec<v1::TimelinePoint> {
+    match fleet.call(rpc::ShowTimeline, v1::ShowTimelineRequest { name: name.into() }) {
+        Err(refusal) if refusal.code() == errors::ErrorCode::UNKNOWN_GUEST_OR_POINT => Vec::new(),
+        timeline => timeline.unwrap().points,
+    }
 }
 
-fn names(fleet: &mut Fleet, volume: &str) -> Vec<String> {
-    listed(fleet, volume).points.into_iter().map(|point| point.name).collect()
+fn names(fleet: &mut Fleet, name: &str) -> Vec<String> {
+    listed(fleet, name).into_iter().map(|point| point.id).collect()
 }
 
-/// Returns the name of the point that `from` selects, or the cause of the refusal.
-fn selected(fleet: &mut Fleet, volume: &str, from: &str) -> Result<String, String> {
-    let all = listed(fleet, volume);
-    all.select(from, None).map(|index| all.points[index].name.clone()).map_err(|failure| failure.cause)
+/// Returns the ID of the point that `word` selects, or the cause of the refusal.
+fn selected(fleet: &mut Fleet, name: &str, word: &str) -> Result<String, String> {
+    let copy = format!("copy-{}", fleet.state.header().last_job);
+    fleet.admin_delayed(jobs::request(name, word, &copy)).map_err(|refusal| refusal.failure().cause)?;
+    Ok(fleet.state.jobs().values().rev().find_map(|row| row.work.get::<RecoverJob>()).unwrap().point)
 }

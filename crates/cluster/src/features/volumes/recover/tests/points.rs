@@ -1,8 +1,10 @@
 //! The points that a recovery offers, and their order.
 
+use super::jobs::request;
 use super::{backup, listed, names, selected, site, store};
 use crate::testing::fleet::user;
 use crate::testing::requests::{delete_request, row_request};
+use errors::ErrorCode;
 use schedule::calendar::DAY;
 use schema::roles::Role;
 use schema::rows::{CatalogEntry, RepositoryStatus};
@@ -16,7 +18,7 @@ fn the_latest_backup_is_the_one_that_was_made_last_whatever_the_clock_has_shown(
         let new = backup(&fleet, "v", "new", 6);
         store(&mut fleet, first, vec![old]);
         store(&mut fleet, second, vec![new]);
-        assert_eq!(names(&mut fleet, "v"), ["new", "old", "v@s"]);
+        assert_eq!(names(&mut fleet, "v"), ["new", "old", "@s"]);
         assert_eq!(selected(&mut fleet, "v", "latest-backup").unwrap(), "new");
         assert_eq!(fleet.read(rpc::ShowCoverage).volumes[0].repository(), second);
     }
@@ -53,8 +55,9 @@ fn neither_a_damaged_backup_nor_that_of_a_safety_snapshot_is_the_latest() {
     let status = RepositoryStatus { damaged: vec!["broken".into()], ..Default::default() };
     fleet.code(row_request("nas", &status)).unwrap();
     assert_eq!(selected(&mut fleet, "v", "latest-backup").unwrap(), "good");
-    assert_eq!(names(&mut fleet, "v"), ["good", "safety", "v@s"]);
-    assert!(listed(&mut fleet, "v").findings.concat().contains("broken"));
+    assert_eq!(names(&mut fleet, "v"), ["broken", "good", "safety", "@s"]);
+    assert!(listed(&mut fleet, "v")[0].problem.contains("damaged"));
+    assert_eq!(selected(&mut fleet, "v", "broken").unwrap_err(), "backup broken is damaged");
 }
 
 #[test]
@@ -69,8 +72,9 @@ fn the_backups_of_an_erased_volume_pass_neither_to_its_project_nor_to_its_name()
     assert!(names(&mut fleet, "lab/v").is_empty());
     fleet.caller = None;
     fleet.create_with("lab/v", 8, "").unwrap();
-    assert!(names(&mut fleet, "lab/v").is_empty());
-    assert!(listed(&mut fleet, "lab/v").findings.concat().contains("backup list lab/v --repository nas"));
+    assert!(listed(&mut fleet, "lab/v")[0].other_guest);
+    assert_eq!(fleet.code(request("lab/v", "b", "")), Err(ErrorCode::GUEST_ID_REUSED));
+    assert_eq!(fleet.code(request("lab/v", "latest-backup", "")), Err(ErrorCode::UNKNOWN_GUEST_OR_POINT));
     fleet.caller = Some(user(Role::Admin, Some("lab")));
-    assert!(!listed(&mut fleet, "lab/v").findings.concat().contains("backup list"));
+    assert!(names(&mut fleet, "lab/v").is_empty());
 }

@@ -1,0 +1,181 @@
+//! `blockctl restore`. See `docs/guides/protection.md`.
+//!
+//! The cluster selects the point and runs the job. The command only asks, and follows that job.
+
+mod minute;
+
+use super::job;
+use super::key::export_reminder;
+use crate::claim;
+use crate::prelude::*;
+use std::io::IsTerminal;
+
+const SCHEMA: &str = "guest.restore/1";
+
+/// Return a guest to a minute, a snapshot or a backup, or bring it back from the trash.
+///
+/// All disks return to the same instant, and a guest of Proxmox VE gets its configuration back. In place, the guest
+/// must be stopped, and its present state is kept as a new point. The guest is never started.
+///
+/// Stored settings that reach the host, such as a hook script, each need a decision. `--yes` allows none of them.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "restore vm-100 14:32",
+    "restore vm-100 latest-backup --copy",
+    "restore vm-100 trash",
+    "restore vm-100-disk-1 @monday --as tmp",
+))]
+pub struct Restore {
+    /// Name of a guest, or of one disk. It need not exist any more.
+    guest: String,
+    /// A point from `timeline`, latest-snapshot, latest-backup, trash, or a minute: 14:32, 2026-11-22T14:32 or
+    /// "20 minutes ago". Times are in this machine's time zone, unless they end in Z or UTC.
+    #[arg(value_parser = minute::parse_point)]
+    point: String,
+    /// Restore as a new guest with a free id or with -copy in its name, and leave the guest as it is.
+    #[arg(long)]
+    copy: bool,
+    /// Restore as a new guest with this name or id, and leave the guest as it is.
+    #[arg(long = "as", value_name = "NAME", conflicts_with = "copy", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    new_name: Option<String>,
+    /// Leave the stored configuration out.
+    #[arg(long, conflicts_with_all = ["storage", "allow", "omit"])]
+    disks_only: bool,
+    /// Proxmox VE storage for new disks [default: the original one]
+    #[arg(long, value_name = "ID")]
+    storage: Option<String>,
+    /// Restore this setting, which reaches the host. A first attempt lists the ids. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    allow: Vec<String>,
+    /// Leave this setting out. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    omit: Vec<String>,
+    /// Grant the disks to this user of a Kubernetes driver, and print the objects for `kubectl create`.
+    #[arg(long, value_name = "USER", conflicts_with_all = ["copy", "new_name", "no_wait"])]
+    kubernetes: Option<String>,
+    #[command(flatten)]
+    waiting: job::Waiting,
+}
+
+impl Restore {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Restore { guest, point, .. } = &self;
+        let copy = self.copy || self.new_name.is_some();
+        let action = if copy {
+            format!("restore {point} of {guest} as {}", self.new_name.as_deref().unwrap_or("a new guest"))
+        } else {
+            format!("restore {guest} to {point}, and keep its present state")
+        };
+        let change = context.risky_change(&action, guest, !copy)?;
+        let control = change.control();
+        if let Some(user) = &self.kubernetes {
+            claim::objects::check_driver(control, user, Some(guest.as_str())).await?;
+        }
+        let mut request = v1::RestoreGuestRequest {
+            name: guest.clone(),
+            point: point.clone(),
+            copy,
+            new_name: self.new_name.clone().unwrap_or_default(),
+            disks_only: self.disks_only,
+            storage: self.storage.clone().unwrap_or_default(),
+            allow: self.allow.clone(),
+            omit: self.omit.clone(),
+            ..Default::default()
+        };
+        let result: v1::GuestRestored = loop {
+            request.request_id = request_id();
+            let Some(started) = change.send(request.clone(), Rpc::restore_guest).await? else {
+                return Ok(change.preview());
+            };
+            if self.waiting.no_wait {
+                return Ok(job::started(SCHEMA, &started));
+            }
+            match job::succeed(control, started.id).await {
+                Err(failure) if failure.code == ErrorCode::HOST_SETTINGS_UNCONFIRMED => {
+                    let query = v1::ListHostSettingsRequest { job: started.id };
+                    let settings = control.call(query, Rpc::list_host_settings).await?.settings;
+                    if settings.is_empty() || !std::io::stdin().is_terminal() {
+                        return Err(settings
+                            .iter()
+                            .fold(failure, |failure, setting| failure.cause(describe(setting))));
+                    }
+                    decide(settings, &mut request)?;
+                }
+                ended => break ended?.result().unwrap_or_default(),
+            }
+        };
+
+        let v1::GuestRestored { guest: restored, point, previous, notes, disks } = &result;
+        let mut lines = vec![if copy {
+            format!("Restored {point} of {guest} as {restored}")
+        } else {
+            format!("Restored {restored} to {point}")
+        }];
+        lines.extend(
+            previous
+                .iter()
+                .map(|previous| format!("To undo this, run: blockctl restore {restored} {previous}")),
+        );
+        lines.extend(notes.iter().map(|note| note.replace(char::is_control, " ")));
+        let text = lines.join("\n") + &key_reminder(control, &result, copy).await;
+        let output = Output::new(SCHEMA, json::of(&result), text);
+        match &self.kubernetes {
+            Some(user) => claim::hand_over_all(control, user, disks, output).await,
+            None => Ok(output),
+        }
+    }
+}
+
+/// Returns the reminder for new keys. A volume that was rolled back or has only returned keeps its key.
+async fn key_reminder(control: &Control, result: &v1::GuestRestored, copy: bool) -> String {
+    let has_returned = result.point.starts_with("trash:") || result.point.starts_with("before:");
+    if has_returned || (!copy && result.previous().starts_with('@')) {
+        return String::new();
+    }
+    for disk in &result.disks {
+        let reminder = export_reminder(&control.volume(&disk.volume).await.unwrap_or_default());
+        if !reminder.is_empty() {
+            return reminder;
+        }
+    }
+    String::new()
+}
+
+/// Escapes the untrusted texts, so that they cannot hide a part of themselves on a terminal.
+fn describe(setting: &v1::HostSetting) -> String {
+    let v1::HostSetting { id, value, reason, .. } = setting;
+    format!(
+        "{} is \"{}\" ({})",
+        id.escape_default(),
+        value.escape_default(),
+        reason.replace(char::is_control, " ")
+    )
+}
+
+/// Asks about each setting, and adds the answers to the request.
+fn decide(settings: Vec<v1::HostSetting>, request: &mut v1::RestoreGuestRequest) -> Result<()> {
+    for setting in settings {
+        eprint!("This setting reaches the host: {}\nType allow or omit: ", describe(&setting));
+        match read_line("the terminal")?.trim() {
+            "allow" => request.allow.push(setting.id),
+            "omit" => request.omit.push(setting.id),
+            _ => {
+                let failure = Failure::new(ErrorCode::HOST_SETTINGS_UNCONFIRMED, "nothing was restored");
+                return Err(failure.fix("repeat the command, and answer allow or omit for each setting"));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_value_cannot_control_the_terminal() {
+        let value = "evil\r\u{1b}[2K\u{202e}harmless".to_owned();
+        let text = describe(&v1::HostSetting { id: "args:1\n".into(), value, ..Default::default() });
+        assert!(text.contains("evil") && text.chars().all(|c| c == ' ' || c.is_ascii_graphic()), "{text:?}");
+    }
+}

@@ -1,0 +1,85 @@
+//! `blockctl timeline`. See `docs/guides/protection.md`.
+
+use crate::prelude::*;
+use proto::text::format_minute;
+
+/// List the guests, or every point to which one of them can return.
+///
+/// A point is a minute, a snapshot, a backup, the disks in the trash, or the state that a restore has replaced.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("timeline", "timeline vm-100", "timeline vm-100-disk-1"))]
+pub struct Timeline {
+    /// Name of a guest, or of one disk. It need not exist any more.
+    guest: Option<String>,
+}
+
+impl Timeline {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let control = context.control()?;
+        let Some(name) = self.guest else {
+            let listed = control.call(v1::ListRequest::default(), Rpc::list_guests).await?;
+            return Ok(Output::new("timeline.guests/1", json::of(&listed), guests_text(&listed.guests)));
+        };
+        let timeline = control.call(v1::ShowTimelineRequest { name }, Rpc::show_timeline).await?;
+        Ok(Output::new("timeline.points/1", json::of(&timeline), points_text(&timeline)))
+    }
+}
+
+fn guests_text(guests: &[v1::GuestSummary]) -> String {
+    if guests.is_empty() {
+        return "There are no guests".into();
+    }
+    let row = |guest: &v1::GuestSummary| {
+        [
+            guest.name.clone(),
+            // The title of a deleted guest comes from a repository.
+            guest.title.escape_debug().to_string(),
+            guest.disks.len().to_string(),
+            guest.plan.clone(),
+            guest.state().to_string(),
+            guest.last_backup_ms.map(ago).unwrap_or_default(),
+        ]
+    };
+    table(&["GUEST", "TITLE", "DISKS", "PLAN", "STATE", "LAST BACKUP"], guests.iter().map(row))
+}
+
+fn point_row(point: &v1::TimelinePoint) -> [String; 5] {
+    let taken = match point.first_ms.filter(|first_ms| *first_ms < point.taken_ms) {
+        Some(first_ms) => format!("every minute since {}", format_minute(first_ms)),
+        None => format!("{} ({})", format_date(point.taken_ms), ago(point.taken_ms)),
+    };
+    let mut notes = Vec::from_iter(point.repository.iter().map(|name| format!("in {name}")));
+    for (applies, note) in [
+        (point.frozen, "frozen"),
+        (point.has_configuration, "with configuration"),
+        (point.other_guest, "of an earlier guest"),
+        (!point.problem.is_empty(), "see below"),
+    ] {
+        if applies {
+            notes.push(note.into());
+        }
+    }
+    [point.id.clone(), point.kind().to_string(), taken, point.disks.len().to_string(), list(&notes)]
+}
+
+fn points_text(timeline: &v1::GuestTimeline) -> String {
+    let guest = timeline.guest.clone().unwrap_or_default();
+    let name = &guest.name;
+    let plan = text_if(!guest.plan.is_empty(), format!(", plan {}", guest.plan));
+    let mut lines = vec![format!("{name}: {}{plan}", guest.state())];
+    if !guest.unprotected_disks.is_empty() {
+        lines.push(format!("- These disks are not protected: {}", list(&guest.unprotected_disks)));
+    }
+    lines.extend(guest.problems.iter().chain(&timeline.findings).map(|problem| format!("- {problem}")));
+    lines.push(String::new());
+    if timeline.points.is_empty() {
+        lines.push("It has no points. To look for backups again, run: blockctl backup list --refresh".into());
+        return lines.join("\n");
+    }
+    lines.push(table(&["POINT", "KIND", "TAKEN", "DISKS", "NOTES"], timeline.points.iter().map(point_row)));
+    lines.push(String::new());
+    let refused = timeline.points.iter().filter(|point| !point.problem.is_empty());
+    lines.extend(refused.map(|point| format!("{}: {}", point.id, point.problem)));
+    lines.push(format!("To restore one, run: blockctl restore {name} POINT"));
+    lines.join("\n")
+}
