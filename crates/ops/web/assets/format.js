@@ -83,6 +83,9 @@ export function timestamp(ms) {
   return `${date} ${[at.getHours(), at.getMinutes(), at.getSeconds()].map(pad).join(':')}`;
 }
 
+/** @param {number} ms */
+export const minute = (ms) => timestamp(ms).slice(0, 16);
+
 /**
  * Names a clone or a parent, with a remark if it is not the volume that now has its name.
  * @param {Api.Relative} relative

@@ -15,14 +15,15 @@ import * as format from './format.js';
 import * as backups from './pages/backups.js';
 import * as doctor from './pages/doctor.js';
 import * as events from './pages/events.js';
+import * as guest from './pages/guest.js';
 import * as guests from './pages/guests.js';
 import * as jobs from './pages/jobs.js';
 import { openLogin } from './pages/login.js';
 import * as nodes from './pages/nodes.js';
 import * as overview from './pages/overview.js';
+import * as plans from './pages/plans.js';
 import * as project from './pages/project.js';
 import * as projects from './pages/projects.js';
-import * as schedules from './pages/schedules.js';
 import * as settings from './pages/settings.js';
 import * as trash from './pages/trash.js';
 import * as volume from './pages/volume.js';
@@ -32,9 +33,9 @@ import { empty, failure, heading, icon, notice, tone } from './widgets.js';
 const SECTIONS = {
   overview: 'Overview',
   guests: 'Guests',
+  plans: 'Plans',
   volumes: 'Volumes',
   backups: 'Backups',
-  schedules: 'Schedules',
   projects: ['Projects', h('span.wide', ' and pools')],
   nodes: ['Nodes', h('span.wide', ' and drives')],
   jobs: 'Jobs',
@@ -44,7 +45,7 @@ const SECTIONS = {
   settings: 'Settings',
 };
 /** The sections for the members of a project. The others describe the whole cluster. */
-const PROJECT_SECTIONS = ['overview', 'guests', 'volumes', 'backups', 'schedules', 'jobs', 'trash'];
+const PROJECT_SECTIONS = ['overview', 'guests', 'plans', 'volumes', 'backups', 'jobs', 'trash'];
 /** @param {string} section */
 const isOffered = (section) => !ownProject() || PROJECT_SECTIONS.includes(section);
 /**
@@ -54,6 +55,8 @@ const isOffered = (section) => !ownProject() || PROJECT_SECTIONS.includes(sectio
 const PAGES = new Map(
   Object.entries({
     guests,
+    'guests/': guest,
+    plans,
     volumes,
     'volumes/': volume,
     nodes,
@@ -64,7 +67,6 @@ const PAGES = new Map(
     jobs,
     events,
     trash,
-    schedules,
     doctor,
     'doctor/': doctor,
     settings,
@@ -84,13 +86,6 @@ const prefersDark = matchMedia('(prefers-color-scheme: dark)');
 let current = null;
 /** @type {() => Content} */
 let loginPage = () => null;
-/**
- * The pages that the navigation offers only once they have content, and the last event at which that was checked.
- * @type {Record<string, { isShown: boolean, checkedAt: number }>}
- */
-const optionalLinks = {
-  guests: { isShown: false, checkedAt: null },
-};
 
 /** Returns the part of the URL that selects the page. */
 const address = () => location.hash.split('?')[0];
@@ -101,8 +96,9 @@ function navigate() {
   const module = found || (ownProject() ? project : overview);
   const section = !found ? 'overview' : module === nodes ? 'nodes' : kind;
   current?.page.close?.();
-  // The slash after a project is the only character of a name that needs escaping.
-  const page = module.open({ kind, name: name?.replace(/%2F/i, '/'), parameters: new URLSearchParams(search), reload });
+  // Only the slash after a project and the colon before a guest's owner need escaping.
+  const decoded = name?.replace(/%2F|%3A/gi, decodeURIComponent);
+  const page = module.open({ kind, name: decoded, parameters: new URLSearchParams(search), reload });
   current = { section, address: address(), page };
   reload();
   scrollTo(0, 0);
@@ -120,7 +116,6 @@ async function reload() {
   if (visit.isLoading || !canLoad || !isInUse) return;
   Object.assign(visit, { isLoading: true, isOutdated: false });
   try {
-    Object.entries(optionalLinks).forEach(checkLink);
     await visit.page.load();
     Object.assign(visit, { isLoaded: true, error: null });
   } catch (error) {
@@ -129,23 +124,6 @@ async function reload() {
   }
   visit.isLoading = false;
   if (visit === current) (visit.isOutdated ? reload : draw)();
-}
-
-/** @param {[string, (typeof optionalLinks)[string]]} entry */
-function checkLink([section, link]) {
-  const { outage, cluster } = state.overview;
-  // A project's members see no events.
-  const version = cluster.last_event ?? cluster.volumes;
-  if (link.isShown || outage || link.checkedAt === version) return;
-  link.checkedAt = version;
-  const module = PAGES.get(section);
-  // The page does not wait for the result, which the next update draws.
-  module.isRelevant().then(
-    (isRelevant) => (link.isShown = isRelevant),
-    () => {
-      link.checkedAt = null;
-    },
-  );
 }
 
 function draw() {
@@ -216,7 +194,6 @@ function sidebar() {
   /** @param {[string, Content]} entry */
   const link = ([section, label]) =>
     isOffered(section) &&
-    (optionalLinks[section]?.isShown ?? true) &&
     h(
       'a',
       { href: `#/${section}`, 'aria-current': section === current.section && 'page' },
@@ -272,10 +249,6 @@ function switchTheme() {
 /** @param {Login} login */
 function enter(login) {
   state.login = login;
-  for (const link of Object.values(optionalLinks)) {
-    link.isShown = false;
-    link.checkedAt = null;
-  }
   // A link can replace the login with one whose overview has another form.
   state.overview = null;
   follow();

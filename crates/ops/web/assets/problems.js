@@ -55,7 +55,8 @@ function pageFor({ code, repair }) {
     return (
       isAdmin() && [pageButton('Users and tokens', 'settings/users'), pageButton('HTTPS certificate', 'settings/login')]
     );
-  if (/^(POLICY|PATTERN)_/.test(code)) return pageButton('Show the schedules', 'schedules');
+  if (/^(PLAN_|POLICY_|BACKUP_UNCOVERED)/.test(code)) return pageButton('Show the plans', 'plans');
+  if (code === 'GUEST_DISKS_UNPROTECTED') return pageButton('Show the guests', 'guests');
   if (/^(BACKUP|DRILL|STANDBY|TIER)_/.test(code)) return pageButton('Show the backups', 'backups');
   if (repair?.volume) return pageButton('Show the volume', path`volumes/${repair.volume}`);
   if (repair?.drive) return pageButton('Show the drive', path`drives/${repair.drive}`);

@@ -6,17 +6,17 @@ import { setAlertTarget } from './settings/alerts.js';
 import { addRepository } from './tasks/backups.js';
 import { addDrives, addHost } from './tasks/hosts.js';
 import { saveKit } from './tasks/kit.js';
-import { scheduleBackups } from './tasks/schedules.js';
+import { protectGuests } from './tasks/plans.js';
 import { createVolume } from './tasks/volumes.js';
 import { action, badge, card } from './widgets.js';
 
-/** @typedef {Api.Repositories & Api.BackupPolicies & Api.AlertTargets & Api.Nodes} Setup */
+/** @typedef {Api.Repositories & Api.ProtectionPlans & Api.AlertTargets & Api.Nodes} Setup */
 
 /**
  * @param {Cluster} cluster
  * @param {Setup} setup
  */
-function steps(cluster, { repositories, kit, policies, targets, nodes }) {
+function steps(cluster, { repositories, kit, plans, suggested, targets, nodes }) {
   /**
    * @param {boolean} isDone
    * @param {string} title
@@ -26,6 +26,8 @@ function steps(cluster, { repositories, kit, policies, targets, nodes }) {
    */
   const step = (isDone, title, text, label, onclick) => ({ isDone, title, text, label, onclick });
   const equipped = nodes.filter(({ drives }) => drives.length > 0).length;
+  const keepsPoints = plans.some(({ spec }) => spec.rewind_ms || spec.snapshots || spec.backups.length);
+  const lacksBackups = suggested.backups.length > 0 && plans.every(({ spec }) => !spec.backups.length);
   return [
     step(
       cluster.metads.length >= 3,
@@ -48,11 +50,14 @@ function steps(cluster, { repositories, kit, policies, targets, nodes }) {
       'Create volume',
       createVolume,
     ),
-    repositories.length
-      ? step(policies.length > 0, 'Backups', 'Choose when the volumes are backed up.', 'Schedule backups', () =>
-          scheduleBackups(),
-        )
-      : step(false, 'Backups', 'Keep copies on a NAS or an S3 server.', 'Add repository', addRepository),
+    step(repositories.length > 0, 'Backups', 'Keep them on a NAS or an S3 server.', 'Add repository', addRepository),
+    step(
+      keepsPoints && !lacksBackups,
+      'Protect your guests',
+      keepsPoints && lacksBackups ? 'No plan makes backups yet.' : 'One plan covers all guests, also future ones.',
+      'Protect guests',
+      protectGuests,
+    ),
     step(kit.saved_ms > 0, 'Recovery kit', 'One file opens the backups if this site is lost.', 'Save the kit', saveKit),
     step(targets.length > 0, 'Alerts', 'Get a message when a drive or a host fails.', 'Set up alerts', () =>
       setAlertTarget(),
@@ -76,7 +81,7 @@ export function guidedStart(reload) {
     if (!cluster.volumes && !localStorage.getItem(storageKey())) localStorage.setItem(storageKey(), 'shown');
     if (outage || !isShown()) return;
     // The overview must load even while the leader cannot answer these calls.
-    data = await getAll('/repositories', '/backup-policies', '/alert-targets', '/nodes').catch(() => data);
+    data = await getAll('/repositories', '/plans', '/alert-targets', '/nodes').catch(() => data);
     if (data && state.overview && steps(cluster, data).every(({ isDone }) => isDone)) hide();
   }
 

@@ -18,7 +18,7 @@ const ICONS = {
   jobs: 'M21 12a9 9 0 1 1-18 0 9 9 0 0 1 18 0M12 7v5l3 2',
   events: 'M4 6h1M4 12h1M4 18h1M9 6h11M9 12h11M9 18h7',
   trash: 'M4 7h16M9 7V4h6v3M6 7l1 13h10l1-13M10 11v5M14 11v5',
-  schedules: 'M4 6h16v14H4zM4 10.5h16M8 3.5v4M16 3.5v4',
+  plans: 'M4 6h16v14H4zM4 10.5h16M8 3.5v4M16 3.5v4',
   doctor: 'M9 4h6v5h5v6h-5v5H9v-5H4V9h5z',
   settings: 'M4 7h16M4 12h16M4 17h16M9 5v4M16 10v4M8 15v4',
   manual: 'M12 7C10 5 6 5 3 5v13c3 0 7 0 9 2 2-2 6-2 9-2V5c-3 0-7 0-9 2v13',
@@ -59,6 +59,7 @@ const TONES = {
     'warning',
     'unprotected',
     'behind',
+    'partial',
     'expired',
   ],
   error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back', 'damaged', 'unavailable'],
@@ -75,6 +76,8 @@ export const muted = (...content) => h('span.muted', content);
 export const time = (ms) => h('time', { title: format.timestamp(ms) }, format.ago(ms));
 /** @param {string} name */
 export const nodeLink = (name) => (ownProject() ? name : h('a', { href: path`#/nodes/${name}` }, name));
+/** @param {string} name */
+export const guestLink = (name) => h('a.name', { href: path`#/guests/${name}`, title: name }, name);
 /**
  * Links to a volume. For `VOLUME@SNAPSHOT`, it links to the snapshot's volume.
  * @param {string} name

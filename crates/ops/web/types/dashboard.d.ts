@@ -15,18 +15,6 @@ type Overview = Partial<Omit<Api.Overview, 'sample' | 'outage'>> & {
   outage?: Partial<Api.Overview['outage']>;
 };
 
-/** A guest of Proxmox VE, as the labels of its disks describe it. */
-interface Guest {
-  key: string;
-  id: string;
-  owner: string;
-  title: string;
-  state?: string;
-  elsewhere?: string;
-  disks: Api.VolumeSummary[];
-  unused?: Api.VolumeSummary[];
-}
-
 type Attributes = Record<string, unknown> & { style?: Record<string, string> };
 
 /** The result of `h`. */
@@ -86,5 +74,4 @@ interface Page {
 
 interface PageModule {
   open: (context: PageContext) => Page;
-  isRelevant?: () => Promise<boolean>;
 }

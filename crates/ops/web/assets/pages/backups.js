@@ -1,21 +1,20 @@
 // The protection of the volumes, their backups, restore drills, standbys and tiers, and the work of the backup daemons.
 
-import { get, getAll, now, ownProject, state } from '../api.js';
+import { get, getAll, now, ownProject } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import {
   addRepository,
   backUp,
   editRepository,
-  releaseFromBackups,
   removeRepository,
-  restoreBackup,
   takeOverRepository,
   testRepository,
 } from '../tasks/backups.js';
 import { cancelJob } from '../tasks/jobs.js';
 import { importKit, saveKit } from '../tasks/kit.js';
-import { scheduleBackups } from '../tasks/schedules.js';
+import { protectGuests } from '../tasks/plans.js';
+import { showGuestOf } from '../tasks/restore.js';
 import {
   action,
   actionColumn,
@@ -110,14 +109,14 @@ const BACKUPS = [
   { title: 'Volume', cell: subject },
   stateColumn(backupState),
   { title: 'Data from', cell: ({ backup }) => (backup ? time(backup.taken_ms) : none()) },
-  { title: 'Schedule', class: 'wide', cell: ({ backup }) => backup?.policy ?? none() },
+  { title: 'Plan', class: 'wide', cell: ({ backup }) => backup?.policy ?? none() },
   {
     title: 'Uploaded',
     class: 'number wide',
     cell: ({ backup }) => (backup ? format.bytes(backup.uploaded_bytes) : none()),
   },
   { title: 'Took', class: 'number wide', cell: (row) => (row.backup ? format.elapsed(row.duration_ms) : none()) },
-  actionColumn((row) => row.backup && action('Restore', () => restoreBackup(row), 'small')),
+  actionColumn((row) => row.backup && action('Restore', () => showGuestOf(row.volume), 'small')),
 ];
 /** @type {Column<Api.Drill>[]} */
 const DRILLS = [
@@ -155,19 +154,13 @@ const NEWEST = {
 /** @type {Column<Api.VolumeCoverage>} */
 const VOLUME = { title: 'Volume', class: 'fill', cell: ({ volume }) => volumeLink(volume) };
 /** @param {Api.VolumeCoverage} row */
-const restoreButton = (row) => row.backup && action('Restore', () => restoreBackup(row), 'small');
-const isWarnedAbout = () => state.overview.cluster.checks.some(({ code }) => code === 'BACKUP_UNCOVERED');
+const restoreButton = (row) => row.backup && action('Restore', () => showGuestOf(row.volume), 'small');
 
 /** @type {Column<Api.VolumeCoverage>[]} */
 const UNPROTECTED = [
   VOLUME,
   NEWEST,
-  actionColumn((row) => [
-    adminAction('Schedule', () => scheduleBackups({ volumes: [row.volume] }), 'small'),
-    action('Back up', () => backUp(row), 'small'),
-    restoreButton(row),
-    isWarnedAbout() && adminAction('Stop warning', () => releaseFromBackups(row.volume), 'small'),
-  ]),
+  actionColumn((row) => [action('Back up', () => backUp(row), 'small'), restoreButton(row)]),
 ];
 /** @type {Column<Api.VolumeCoverage>[]} */
 const SCHEDULED = [VOLUME, { title: 'State', cell: (row) => badge(row.state) }, NEWEST, actionColumn(restoreButton)];
@@ -320,13 +313,13 @@ export function open({ reload }) {
       heading(
         { title: 'Backups' },
         searchBox('Search volumes', '', onsearch),
-        !isEmpty && adminAction('Schedule backups', () => scheduleBackups(), 'primary'),
+        !isEmpty && adminAction('Protect guests', protectGuests, 'primary'),
         isEmpty ? adminAction('Recover from a kit', importKit) : adminAction('Save the kit', saveKit),
         adminAction('Add repository', addRepository, isEmpty ? 'primary' : ''),
       ),
       isEmpty && h('section.card', empty('backups', ...advice)),
       section('Jobs', null, TASKS, notableTasks(data.jobs.filter((job) => job.attempts > 0 || job.state === 'queued'))),
-      section('Unprotected volumes', 'No schedule backs them up', UNPROTECTED, covered('unprotected')),
+      section('Unprotected volumes', 'No plan backs them up', UNPROTECTED, covered('unprotected')),
       section(
         'Deleted volumes',
         h('a', { href: '#/trash' }, 'The trash may have newer data'),

@@ -1,57 +1,43 @@
-// The guests of Proxmox VE, each with its disks.
+// All guests with their protection, including those that exist only in the trash or in backups.
 
-import { absent, get, ownProject } from '../api.js';
+import { get, onRevision } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { backUpGuest, groupByGuest, rewindGuest, snapshotGuest } from '../tasks/guests.js';
-import { action, badge, empty, heading, muted, nodeLink, searchBox, table, volumeLink } from '../widgets.js';
+import { protectGuests } from '../tasks/plans.js';
+import { adminAction, badge, card, empty, guestLink, heading, muted, searchBox, table, time } from '../widgets.js';
 
 const SHOWN_MAX = 100;
-const PAGE_MAX = 1000;
+const EXPLANATION = 'A guest is a VM, a container, a group of volumes with the same label "guest", or a single volume.';
+
+/** @type {Column<Api.GuestSummary>} */
+const NAME = { title: 'Guest', class: 'fill', cell: ({ name, title }) => [guestLink(name), h('small', title)] };
+/** @type {Column<Api.GuestSummary>} */
+const BACKUP = { title: 'Last backup', cell: ({ last_backup_ms: ms }) => (ms ? time(ms) : muted('None')) };
+/** @type {Column<Api.GuestSummary>[]} */
+const COLUMNS = [
+  NAME,
+  { title: 'Disks', class: 'number wide', cell: ({ disks }) => disks.length },
+  { title: 'Plan', class: 'wide', cell: ({ plan }) => plan ?? muted('None') },
+  { ...BACKUP, class: 'wide' },
+  { title: 'Protection', cell: ({ state }) => badge(state) },
+];
 
 /**
- * @param {number} offset
- * @param {number} limit
+ * @param {string} title
+ * @param {Column<Api.GuestSummary>[]} columns
+ * @param {Api.GuestSummary[]} guests
  */
-const findDisks = (offset, limit) => get('/search/volumes', { selector: 'pve.owner,pve.guest', offset, limit });
-
-export const isRelevant = async () => (await findDisks(0, 1)).total > 0;
-
-/** @type {Column<Api.VolumeSummary>[]} */
-const COLUMNS = [
-  { title: 'Disk', class: 'fill', cell: ({ name, labels }) => [volumeLink(name), h('small', labels['pve.disk'])] },
-  { title: 'Attached', class: 'wide', cell: ({ attached }) => (attached ? nodeLink(attached) : muted(format.NONE)) },
-  { title: 'State', cell: ({ state }) => badge(state) },
-  { title: 'Size', class: 'number', cell: (disk) => format.bytes(disk.size_bytes) },
-];
+function section(title, columns, guests) {
+  const rows = table(columns, guests.slice(0, SHOWN_MAX), (guest) => guest.name);
+  const total = muted(guests.length > SHOWN_MAX && `The first ${SHOWN_MAX} of `, format.count(guests.length, 'guest'));
+  return guests.length > 0 && card(title, muted('Open one to restore it'), rows, h('footer', total));
+}
 
 /** @param {PageContext} context */
 export function open({ reload }) {
-  /** @type {Guest[]} */
+  /** @type {Api.GuestSummary[]} */
   let guests = [];
-  /** @type {Api.Repository[]} */
-  let repositories = [];
   let search = '';
-
-  /** @param {Guest} guest */
-  function guestCard(guest) {
-    const notes = [
-      guests.some(({ owner }) => owner !== guest.owner) && `Proxmox VE cluster ${guest.owner}`,
-      guest.elsewhere && `Further disks that are not included: ${guest.elsewhere}`,
-    ].filter(Boolean);
-    const actions = [
-      action('Snapshot', () => snapshotGuest(guest), 'small'),
-      (ownProject() || repositories.length > 0) && action('Back up', () => backUpGuest(guest), 'small'),
-      action('Rewind', () => rewindGuest(guest), 'small'),
-    ];
-    return h(
-      'section.card',
-      { key: guest.key },
-      h('header', h('h2', guest.title), h('div.controls', guest.state && badge(guest.state), actions)),
-      table(COLUMNS, guest.disks, (disk) => disk.id),
-      notes.length > 0 && h('footer', muted(notes.join(' · '))),
-    );
-  }
 
   /** @param {string} text */
   function onsearch(text) {
@@ -62,27 +48,19 @@ export function open({ reload }) {
   return {
     title: 'Guests',
     needsLeader: true,
-    async load() {
-      /** @type {Api.VolumeMatch[]} */
-      const disks = [];
-      let page;
-      do {
-        page = await findDisks(disks.length, PAGE_MAX);
-        disks.push(...page.volumes);
-      } while (disks.length < page.total);
-      guests = groupByGuest(disks);
-      if (ownProject()) return;
-      // The guests are shown even if the repositories cannot be listed.
-      repositories = (await get('/repositories').catch(absent))?.repositories ?? [];
-    },
+    load: onRevision(async () => {
+      ({ guests } = await get('/guests'));
+    }),
     view() {
-      const found = guests.filter(({ title }) => title.toLowerCase().includes(search));
+      const found = guests.filter(({ name, title }) => `${name} ${title ?? ''}`.toLowerCase().includes(search));
+      const existing = found.filter(({ state }) => state !== 'absent');
+      const deleted = found.filter(({ state }) => state === 'absent');
+      const protect = existing.some(({ plan }) => !plan) && adminAction('Protect guests', protectGuests, 'primary');
       return [
-        heading({ title: 'Guests' }, searchBox('Search by ID or name', '', onsearch)),
-        found.slice(0, SHOWN_MAX).map(guestCard),
-        found.length > SHOWN_MAX && muted(`The first ${SHOWN_MAX} of ${format.count(found.length, 'guest')}`),
-        found.length === 0 &&
-          h('section.card', empty('guests', 'No guests found', 'This page shows the guests of Proxmox VE.')),
+        heading({ title: 'Guests' }, searchBox('Search by ID or name', '', onsearch), protect),
+        section('In this cluster', COLUMNS, existing),
+        section('Only in the trash or in backups', [NAME, BACKUP], deleted),
+        found.length === 0 && h('section.card', empty('guests', 'No guests found', EXPLANATION)),
       ];
     },
   };

@@ -3,6 +3,7 @@
 import { get, isAdmin, isProjectAdmin, now } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
+import { showGuestOf } from '../tasks/restore.js';
 import { eraseVolume, undeleteVolume } from '../tasks/volumes.js';
 import { action, actionColumn, empty, heading, muted, searchBox, table, time } from '../widgets.js';
 
@@ -30,6 +31,7 @@ const COLUMNS = [
   { title: 'Deleted', class: 'wide', cell: (volume) => time(volume.trashed_ms) },
   { title: 'Erased', cell: expiry },
   actionColumn((volume) => [
+    action('Timeline', () => showGuestOf(volume.name), 'small'),
     action('Undelete', () => undeleteVolume(volume), 'small'),
     (isAdmin() || isProjectAdmin()) && action('Erase', () => eraseVolume(volume), 'small danger'),
   ]),

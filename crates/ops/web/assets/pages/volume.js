@@ -7,8 +7,7 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { backUp } from '../tasks/backups.js';
 import { editVolume, moveVolume } from '../tasks/catalog.js';
-import { recoverVolume } from '../tasks/recover.js';
-import { rewindVolume } from '../tasks/rewind.js';
+import { showGuest } from '../tasks/restore.js';
 import {
   cloneVolume,
   createSnapshot,
@@ -26,6 +25,7 @@ import {
   card,
   empty,
   facts,
+  guestLink,
   heading,
   icon,
   lock,
@@ -56,8 +56,6 @@ const SETTINGS = {
   iops: 'IOPS limit',
   throughput: 'Throughput limit',
   grow_up_to: 'Grows up to',
-  rewind: 'Rewind history',
-  rewind_group: 'Rewind group',
   follow_after: 'Follows its guest after',
   expires: 'Expires',
 };
@@ -211,8 +209,7 @@ export function open({ name, reload }) {
         !volume.hold && action('Snapshot', () => createSnapshot(volume), 'primary'),
         canBackUp && action('Back up', () => backUp({ volume: name })),
         !volume.hold && action('Clone', () => cloneVolume({ volume: name })),
-        !volume.hold && action('Rewind', () => rewindVolume(volume)),
-        action('Recover', () => recoverVolume(name)),
+        action('Restore', () => showGuest(volume.guest)),
         action('Grow', () => growVolume(volume)),
         action('Edit', () => editVolume(name)),
         action('Rename', () => renameVolume(volume)),
@@ -335,7 +332,7 @@ function backupFacts({ repositories, volumes, drills }) {
  * @param {Backups} backups
  */
 function properties(volume, settings, backups) {
-  const { session, parent, policies } = volume;
+  const { session, parent, guest, plan } = volume;
   const hosts = volume.publication?.hosts ?? [];
   const attachment =
     session?.kind === 'guest'
@@ -354,7 +351,8 @@ function properties(volume, settings, backups) {
     volume.encrypted && ['Encrypted with key', h('span.mono', volume.key)],
     ['Created', time(volume.created_ms)],
     parent && ['Based on', relativeLink(parent)],
-    policies.length > 0 && ['Snapshot policies', policies.join(', ')],
+    ['Guest', guestLink(guest)],
+    ['Plan', h('a', { href: '#/plans' }, plan ?? 'None')],
     ...(volume.hold ? [] : backupFacts(backups)),
     hosts.length > 0 && ['Published to', hosts.join(', ')],
     ...Object.entries(SETTINGS).map(setting),
@@ -397,7 +395,7 @@ function snapshotRow(snapshot) {
   const repositories = Object.keys(marks?.backups ?? {});
   const notes = [
     snapshot.sealed ? time(created) : 'In progress',
-    policy && ` · policy ${policy}`,
+    policy && ` · plan ${policy}`,
     !policy && snapshot.purpose !== 'manual' && ` · ${snapshot.purpose} snapshot`,
     repositories.length > 0 && ` · in ${repositories.join(', ')}`,
     protectedUntil > now() && ` · protected until ${format.timestamp(protectedUntil)}`,

@@ -1,4 +1,4 @@
-// The dialogs for repositories, backups and restores.
+// The dialogs for repositories and backups.
 
 import { dryRun, get, ownProject, randomHex, request } from '../api.js';
 import {
@@ -18,7 +18,6 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { effects, notice } from '../widgets.js';
 import { finish, jobDialog } from './jobs.js';
-import { volumeNameField } from './volumes.js';
 
 const MEGABYTE = 1e6;
 
@@ -274,42 +273,6 @@ export const backUp = task(async ({ volume, repository: proposed }) => ({
     });
     return `Backing up ${volume || 'the metadata'}. The Backups page shows the progress.`;
   },
-}));
-
-/**
- * Takes a row of `/backups` or `/backup-coverage`.
- * @type {Task<[Api.VolumeCoverage | (Api.LatestBackup & { state?: undefined })]>}
- */
-export const restoreBackup = task(async ({ repository, volume, backup: newest, state }) => {
-  // Several volumes may have had the name. The lineage tells their backups apart.
-  const { backups } = await get('/backups/{repository}/{name}', { repository, name: volume });
-  const others = backups.filter(
-    ({ id, lineage }) => id !== newest.id && (!newest.lineage || lineage === newest.lineage),
-  );
-  const choices = [newest, ...others.toReversed()].map(({ id, taken_ms: taken, damaged }) => [
-    id,
-    `${format.timestamp(taken)}${damaged ? ' (damaged)' : ''}`,
-  ]);
-  return {
-    title: `Restore ${volume}`,
-    text: `The backup is copied from ${repository} into a new volume. No existing volume changes.`,
-    fields: [
-      volumeNameField('Name of the new volume', state === 'absent' ? volume : `${volume}-restored`),
-      field('Backup', select('backup', choices, newest.id)),
-    ],
-    submit: 'Restore',
-    run: ({ name, backup }) =>
-      request('POST', '/restores', { repository, backup, name }).then(() => `Restoring ${volume} as ${name}`),
-  };
-});
-
-/** @type {Task<[name: string]>} */
-export const releaseFromBackups = task((name) => ({
-  title: `Leave ${name} unprotected`,
-  text: 'The cluster stops warning that no schedule selects this volume any more. Its backups are kept.',
-  submit: 'Stop warning',
-  run: () =>
-    request('POST', '/volumes/{name}/release-from-backups', { name }).then(() => `Volume ${name} needs no backups`),
 }));
 
 export const reviewDeletions = task(async () => ({

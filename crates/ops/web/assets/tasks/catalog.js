@@ -10,7 +10,7 @@ import { jobDialog } from './jobs.js';
 /** @typedef {Awaited<ReturnType<typeof propertyForm>>} PropertyForm */
 
 /** The properties that a form shows at once, together with those that are set. */
-const COMMON = ['quota', 'class', 'copies', 'iops', 'throughput', 'rewind'];
+const COMMON = ['quota', 'class', 'copies', 'iops', 'throughput'];
 /**
  * The ways in which a change of a property can cost data.
  * @type {Record<string, string>}
@@ -19,8 +19,7 @@ const RISKS = {
   copies: 'With fewer copies, replicas are deleted.',
   min_in_sync: 'With a lower minimum, fewer drives hold each new write.',
   expires_after: 'A volume is deleted when this time has passed.',
-  rewind: 'With a shorter history, the older minutes are deleted.',
-  class: 'The limits and the length of the rewind history follow the class.',
+  class: 'The limits follow the class, and its guest may get another plan.',
 };
 const ROUTES = /** @type {const} */ ({ project: '/projects', class: '/classes', pool: '/pools', volume: '/volumes' });
 
@@ -31,9 +30,9 @@ const ROUTES = /** @type {const} */ ({ project: '/projects', class: '/classes', 
  * @param {(property: Api.PropertyField) => string} inherited
  */
 async function propertyForm(owner, own, inherited) {
-  const { properties, classes, pools, policies } = await getAll('/forms', '/classes', '/pools', '/policies');
+  const { properties, classes, pools } = await getAll('/forms', '/classes', '/pools');
   /** @type {Record<string, { name: string }[]>} */
-  const objects = { class: classes, pool: pools, snapshot_policy: policies };
+  const objects = { class: classes, pool: pools };
   const editable = properties.filter(
     ({ owners, instead }) => owners.includes(owner) && !(owner === 'volume' && instead),
   );
@@ -146,8 +145,8 @@ export const editDefinition = task(async (kind, { name, properties, volumes }) =
     kind,
     name,
     form: await propertyForm(kind, properties, defaultOf),
-    risks: { rewind: RISKS.rewind, expires_after: RISKS.expires_after },
-    text: `It has ${format.count(volumes, 'volume')}. Limits, growth and the rewind history change at once. The other properties apply to new volumes.`,
+    risks: { expires_after: RISKS.expires_after },
+    text: `It has ${format.count(volumes, 'volume')}. Limits and growth change at once. The other properties apply to new volumes.`,
   }),
 );
 

@@ -16,7 +16,7 @@ export const pause = () => new Promise((resolve) => setTimeout(resolve, 1000));
  * @param {Api.Job} job
  * @returns {Failure}
  */
-function errorOf({ job, state, reason, failure: detail }) {
+export function errorOf({ job, state, reason, failure: detail }) {
   if (!detail) return { message: `job ${job} has ended: ${reason || state}` };
   return { message: detail.message, cause: detail.cause, remedy: detail.fix, code: `E${detail.code}` };
 }
@@ -24,10 +24,11 @@ function errorOf({ job, state, reason, failure: detail }) {
 /** @param {Api.Job} job */
 function describe(job) {
   const report = job.result && 'report' in job.result ? job.result.report : [];
+  const notes = job.result && 'notes' in job.result ? job.result.notes : [];
   return [
     h('p', badge(job.state), ' ', !report.includes(job.message) && format.sentence(job.message)),
     isRunning(job) && job.total_bytes > 0 && bar(job.done_bytes / job.total_bytes),
-    effects(...report),
+    effects(...report, ...notes),
     job.state === 'failed' ? failure(errorOf(job)) : job.reason && h('p', format.sentence(job.reason)),
   ];
 }
@@ -53,18 +54,33 @@ export function jobDialog(job) {
 export const showJob = task(jobDialog);
 
 /**
+ * Resolves to a job once it has ended.
+ * @param {string} id
+ * @param {(progress: Content) => void} show
+ */
+export async function waitFor(id, show) {
+  for (;;) {
+    try {
+      const job = await get('/jobs/{job}', { job: id });
+      if (!isRunning(job)) return job;
+      show(describe(job));
+    } catch (error) {
+      // The job outlasts an election or a lost connection, so the form must not offer to start it again.
+      if (error instanceof Error || error.status < 500) throw error;
+      show(h('p', `The state of job ${id} is unknown: ${error.message}. Asking again.`));
+    }
+    await pause();
+  }
+}
+
+/**
  * Waits for the jobs of an `Accepted` response, and rejects unless all succeed.
  * @param {Api.Accepted} accepted
  * @param {(progress: Content) => void} show
  */
 export async function finish({ jobs }, show) {
   for (const id of jobs) {
-    let job = await get('/jobs/{job}', { job: id });
-    while (isRunning(job)) {
-      show(describe(job));
-      await pause();
-      job = await get('/jobs/{job}', { job: id });
-    }
+    const job = await waitFor(id, show);
     if (job.state !== 'done') throw errorOf(job);
   }
 }

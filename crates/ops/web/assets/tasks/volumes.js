@@ -244,7 +244,7 @@ export const eraseVolume = task(async ({ id, name, snapshots, trashed_ms: trashe
 /** @type {Task<[Api.VolumeDetail]>} */
 export const renameVolume = task(({ name }) => ({
   title: `Rename ${name}`,
-  text: 'Guests and backup schedules that use the old name no longer find the volume.',
+  text: 'Guests and plans that use the old name no longer find the volume.',
   fields: volumeNameField('New name', name),
   submit: 'Rename',
   async run({ name: to }) {

@@ -7,29 +7,33 @@ use super::http::Https;
 use crate::safety::site;
 use anyhow::{Context, Result, ensure};
 use client::backup_rows::Commit;
+use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Settings};
 use e2e::webdriver::{Browser, ENTER};
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
-use schema::rows::Standby;
+use schema::rows::{GuestRecord, RecordedDisk, Standby};
+use schema::v1;
 use serde_json::json;
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
 const MARKUP: &str = "<img src=x onerror=window.injected=1><b>bold</b>";
-const SECTIONS: [&str; 11] = [
-    "overview",
-    "volumes",
-    "backups",
-    "schedules",
-    "projects",
-    "nodes",
-    "jobs",
-    "events",
-    "trash",
-    "doctor",
-    "settings",
+const SECTIONS: [&str; 12] = [
+    "overview", "guests", "plans", "volumes", "backups", "projects", "nodes", "jobs", "events", "trash",
+    "doctor", "settings",
 ];
 const GUEST_DISKS: [&str; 3] = ["vm-100-disk-0", "vm-100-disk-1", "vm-100-disk-2"];
+const IN_PLACE: &str = "//dialog//option[@value='in-place']";
+/// Records each request for a restore, and answers as if its configuration had two settings that reach the host.
+const ASK_FOR_HOST_SETTINGS: &str = r"{
+    const realFetch = window.fetch;
+    const settings = ['args', 'hookscript'].map((name) => ({ id: `${name}:1`, name, value: '<b>\u202e' }));
+    window.restores = [];
+    window.fetch = async (url, options) => {
+        if (url.endsWith('/restore')) window.restores.push(JSON.parse(options.body));
+        else if (!url.includes('/jobs/j0')) return realFetch(url, options);
+        return Response.json({ job: 'j0', state: 'failed', failure: { code: 2861 }, settings });
+    };
+}";
 const PASSWORD: &str = "//input[@type='password']";
 
 #[test]
@@ -86,18 +90,22 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
 
     cluster.ctl("backup drill web")?;
-    cluster.ctl("backup policy create vms --volumes web --preset vm-30d --freeze missing")?;
-    cluster.refused("backup create --policy vms", "E2830")?;
+    cluster
+        .ctl("plan set vms --for guest:web --backups yearly --keep-backups daily=30 --hook freeze=missing")?;
+    cluster.refused("backup create --plan vms", "E2830")?;
     browser.visit("backups")?;
     browser.wait_for("//section[header/h2='Latest backups']//td[contains(., 'the hook missing')]")?;
     browser.wait_for("//section[header/h2='Restore drills']//span[.='Passed']")?;
     browser.click("//button[.='Restore']")?;
-    submit(&browser, "name", "copy", "Restoring web as copy")?;
+    press_restore(&browser, "Backup in nas")?;
+    finish_restore(&browser, "name", "copy", "Restored web as copy")?;
     eventually(60, || {
         let volume = api.get("/api/v1/volumes/copy")?.expect(200)?.json()?;
         ensure!(volume["hold"].is_null(), "{volume}");
         Ok(())
     })?;
+    edit_a_plan(&cluster, &browser)?;
+    browser.visit("backups")?;
     follow_tiers_and_a_task(&cluster, &browser)?;
     let errors = browser.console_errors()?;
     ensure!(errors.is_empty(), "the console shows {errors:#?}");
@@ -127,15 +135,16 @@ fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
     browser.set_screen(1440, 900, "light")?;
     browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
     browser.wait_for("//nav/a[contains(., 'Guests')]")?;
+    // Two clusters of Proxmox VE have a guest 100, so the name includes the owner.
+    let guest = cluster.show(GUEST_DISKS[0])?.string("guest")?.to_owned();
+    let page = format!("guests/{guest}");
     tour(&browser, "busy", &["guests"])?;
+    browser.click(&format!("//td/a[.='{guest}']"))?;
 
-    press_for_guest(&browser, "Snapshot")?;
-    browser.wait_for("//dialog//strong[.='Not included: sata0']")?;
+    browser.click("//main//header//button[.='Snapshot']")?;
+    browser.wait_for("//dialog//button[.='Take snapshot']")?;
+    // The snapshot must include a disk that is added while the dialog is open.
     plugin("alloc(100, undef, 1024)")?;
-    browser.click("//dialog//button[.='Take snapshot']")?;
-    browser.wait_for("//dialog//strong[contains(., 'have changed')]")?;
-    browser.click("//dialog//button[.='Cancel']")?;
-    press_for_guest(&browser, "Snapshot")?;
     submit(&browser, "name", "monday", "Created snapshot blockd.monday")?;
     for disk in GUEST_DISKS {
         ensure!(cluster.snapshots(disk)? == [format!("{disk}@blockd.monday")]);
@@ -143,9 +152,11 @@ fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
     for other in ["vm-100-cloudinit", "vm-100-disk-7"] {
         ensure!(cluster.snapshots(other)?.is_empty(), "{other} is not a disk of the guest");
     }
-    rewind_a_guest(&cluster, &browser)?;
+    rewind_a_guest(&cluster, &browser, &guest)?;
+    shorten_a_plan(&cluster, &browser)?;
 
-    press_for_guest(&browser, "Back up")?;
+    browser.visit(&page)?;
+    browser.click("//main//header//button[.='Back up']")?;
     browser.click("//dialog//button[.='Back up']")?;
     browser.wait_for("//*[@id='toasts'][contains(., 'Backing up guest')]")?;
     for disk in GUEST_DISKS {
@@ -156,39 +167,110 @@ fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
     cluster.ctl("backup create --selector pve.guest=100 --group")?;
     cluster.ctl("backup restore vm-100-disk-7 --as copy")?;
     ensure!(cluster.show("copy")?["labels"]["pve.guest"].is_null(), "a restored copy has joined the guest");
+
+    report_an_outside_disk(&cluster)?;
+    tour(&browser, "busy", &["plans", &page])?;
+    browser.wait_for("//main//strong[.='Not protected: sata0']")?;
+    decide_on_host_settings(&browser)?;
     let errors = browser.console_errors()?;
     ensure!(errors.is_empty(), "the console shows {errors:#?}");
     drop(browser);
     cluster.destroy()
 }
 
-fn press_for_guest(browser: &Browser, label: &str) -> Result<()> {
-    browser.click(&format!("//section/header[h2='100 (shop)']//button[.='{label}']"))
+/// Opens the dialog for the newest point of the timeline whose description contains `text`.
+fn press_restore(browser: &Browser, text: &str) -> Result<()> {
+    browser.click(&format!("//section[header/h2='Timeline']//tr[contains(., '{text}')]//button[.='Restore']"))
 }
 
-/// The last disk has no history, and must be left out.
-fn rewind_a_guest(cluster: &Cluster, browser: &Browser) -> Result<()> {
+/// Like [`submit`], for a restore, which reports its result in a dialog with this `title`.
+fn finish_restore(browser: &Browser, field: &str, text: &str, title: &str) -> Result<()> {
+    browser.fill(&format!("//dialog//input[@name='{field}']"), &format!("{text}{ENTER}"))?;
+    browser.click(&format!("//dialog[.//h2='{title}']//button[.='Close']"))
+}
+
+/// The form must keep the settings that it does not show, and the schedule that the user has not touched.
+fn edit_a_plan(cluster: &Cluster, browser: &Browser) -> Result<()> {
+    let mut expected = cluster.json("plan list vms")?["plans"][0]["spec"].clone();
+    expected["backups"][0]["keep"]["daily"] = json!(60);
+    browser.visit("plans")?;
+    browser.click("//section[header/h2='vms']//button[.='Edit']")?;
+    browser.wait_for("//dialog//strong[contains(., 'Likely cost')]")?;
+    submit(browser, "backups:nas:daily", "60", "Set plan vms")?;
+    assert_eq!(cluster.json("plan list vms")?["plans"][0]["spec"], expected);
+    Ok(())
+}
+
+fn shorten_a_plan(cluster: &Cluster, browser: &Browser) -> Result<()> {
+    cluster.refused("plan set shop --rewind none", "E1921")?;
+    browser.visit("plans")?;
+    browser.click("//section[header/h2='shop']//button[.='Edit']")?;
+    browser.click("//dialog//select[@name='rewind']/option[.='None']")?;
+    browser.wait_for("//dialog//*[@role='alert'][contains(., 'will be deleted')][contains(., 'vm-100')]")?;
+    browser.click("//dialog//button[.='Save']")?;
+    browser.wait_for("//dialog//button[@disabled][.='Save and delete']")?;
+    screenshot(browser, "shorten")?;
+    ensure!(cluster.json("plan list shop")?.uint("plans/0/spec/rewind_ms")? == 3_600_000);
+    submit(browser, "confirm", "shop", "Set plan shop")?;
+    ensure!(cluster.json("plan list shop")?.uint("plans/0/spec/rewind_ms")? == 0);
+    Ok(())
+}
+
+/// Describes guest 100 to the leader, as the backup daemon on a host of Proxmox VE would.
+fn report_an_outside_disk(cluster: &Cluster) -> Result<()> {
+    let disks = GUEST_DISKS.into_iter().enumerate().map(|(index, volume)| RecordedDisk {
+        slot: format!("scsi{index}"),
+        volume: volume.into(),
+        ..Default::default()
+    });
+    let record = GuestRecord {
+        owner: cluster.show(GUEST_DISKS[0])?.string("labels/pve.owner")?.to_owned(),
+        vmid: 100,
+        kind: v1::GuestKind::Vm.into(),
+        disks: disks.collect(),
+        outside: vec!["sata0".into()],
+        configuration: "name: shop\n".into(),
+        ..Default::default()
+    };
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let client =
+            client::Cluster::connect_to(&[&cluster.dir().join("m1/admin.sock").to_string_lossy()]).await?;
+        let request = v1::ReportGuestRequest { record: Some(record), request_id: request_id() };
+        client.control().call(request, Rpc::report_guest).await?;
+        anyhow::Ok(())
+    })
+}
+
+fn decide_on_host_settings(browser: &Browser) -> Result<()> {
+    browser.inject(ASK_FOR_HOST_SETTINGS)?;
+    press_restore(browser, "Snapshot @blockd.monday")?;
+    browser.click("//dialog//button[.='Restore']")?;
+    browser.wait_for(r"//dialog//code[.='<b>\u{202e}']")?;
+    browser.click("//dialog//input[@name='allow:hookscript:1']")?;
+    screenshot(browser, "host-settings")?;
+    browser.click("//dialog//button[.='Restore']")?;
+    eventually(60, || {
+        let sent = browser.evaluate("window.restores.map(({ allow, omit }) => [allow, omit])")?;
+        ensure!(sent == json!([[[], []], [["hookscript:1"], ["args:1"]]]), "{sent}");
+        Ok(())
+    })
+}
+
+fn rewind_a_guest(cluster: &Cluster, browser: &Browser, guest: &str) -> Result<()> {
     let old = crate::random_bytes(1 << 20);
     let new = vec![7; 1 << 20];
-    for disk in &GUEST_DISKS[..2] {
+    for disk in GUEST_DISKS {
         site::fill(cluster, disk, &old)?;
-        cluster.ctl(&format!("volume set {disk} rewind=1h"))?;
     }
-    let ready_ms = UNIX_EPOCH.elapsed()?.as_millis();
-    eventually(200, || {
-        let volume = cluster.show(GUEST_DISKS[0])?;
-        let last_ms = volume.list("rewind/ranges")?.last().context("no history")?.uint("last_ms")?;
-        ensure!(u128::from(last_ms) > ready_ms, "no minute has both disks");
-        Ok(())
-    })?;
-    cluster.ctl("volume label vm-100-disk-0 pve.state=hibernated")?;
-    press_for_guest(browser, "Rewind")?;
-    browser.wait_for("//*[@id='toasts'][contains(., 'it is hibernated')]")?;
-    cluster.ctl("volume label vm-100-disk-0 pve.state-")?;
+    cluster.ctl(&format!("plan set shop --for guest:{guest} --rewind 1h"))?;
 
     // The dialog proposes the latest minute, so it is opened before the disks change.
-    press_for_guest(browser, "Rewind")?;
-    browser.wait_for("//dialog//small[.='No history']")?;
+    eventually(200, || press_restore(browser, "Rewind to a minute"))?;
+    browser.click(IN_PLACE)?;
+    cluster.ctl("volume label vm-100-disk-0 pve.state=hibernated")?;
+    browser.fill("//dialog//input[@name='confirm']", &format!("{guest}{ENTER}"))?;
+    browser.wait_for("//dialog//strong[contains(., 'is hibernated')]")?;
+    cluster.ctl("volume label vm-100-disk-0 pve.state-")?;
     for disk in GUEST_DISKS {
         site::fill(cluster, disk, &new)?;
         eventually(60, || {
@@ -200,16 +282,13 @@ fn rewind_a_guest(cluster: &Cluster, browser: &Browser) -> Result<()> {
             Ok(())
         })?;
     }
-    browser.fill("//dialog//input[@name='confirm']", &format!("100{ENTER}"))?;
-    browser.wait_for("//dialog//strong[contains(., 'no state of')][contains(., 'vm-100-disk-2')]")?;
     screenshot(browser, "rewind")?;
-    browser.click("//dialog//input[@name='omit:vm-100-disk-2']")?;
-    submit(browser, "confirm", "100", "Rewound 2 disks of guest 100")?;
-    for (disk, contents) in GUEST_DISKS.into_iter().zip([&old, &old, &new]) {
+    finish_restore(browser, "confirm", guest, &format!("Restored {guest}"))?;
+    for disk in GUEST_DISKS {
         cluster.wait(disk, "healthy")?;
-        site::check(cluster, disk, contents)?;
+        site::check(cluster, disk, &old)?;
     }
-    Ok(())
+    browser.wait_for("//tr[contains(., 'State before a restore')]//button[.='Restore']")
 }
 
 fn follow_tiers_and_a_task(cluster: &Cluster, browser: &Browser) -> Result<()> {
@@ -286,10 +365,11 @@ fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
     press_in_tree("Roll back")?;
     submit(browser, "confirm", "web", "Rolled back volume web")?;
     cluster.wait("web", "healthy")?;
-    press("Recover")?;
-    browser.fill("//dialog//input[@name='confirm']", &format!("web{ENTER}"))?;
-    browser.wait_for("//dialog//p[contains(., 'Recovered volume web from snapshot web@monday')]")?;
-    browser.click("//dialog//button[.='Close']")?;
+    press("Restore")?;
+    press_restore(browser, "Snapshot @monday")?;
+    browser.click(IN_PLACE)?;
+    finish_restore(browser, "confirm", "web", "Restored web")?;
+    browser.visit("volumes/web")?;
 
     cluster.command("snapshot create web@labelled --label").arg(format!("note={MARKUP}")).run()?;
     browser.wait_for(&format!("//span[.='note={MARKUP}']"))?;
@@ -340,7 +420,7 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
 
 fn use_a_project(cluster: &Cluster, browser: &Browser) -> Result<()> {
     let links = browser.evaluate("document.querySelectorAll('nav a:not([target])').length")?;
-    ensure!(links == SECTIONS.len(), "a cluster without guests has {links} pages");
+    ensure!(links == SECTIONS.len(), "the navigation has {links} pages");
     cluster.ctl("project create lab quota=2TiB class=standard")?;
     cluster.ctl("pool create fast")?;
     browser.click("//nav/a[contains(., 'Projects')]")?;

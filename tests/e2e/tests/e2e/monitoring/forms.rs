@@ -37,8 +37,8 @@ fn every_setting_is_described_and_coverage_follows_volumes_instead_of_names() ->
     cluster.ctl("project create lab")?;
     cluster.create_volume("db", "8MiB")?;
     cluster.create_volume("lab/web", "8MiB")?;
-    cluster.ctl("backup policy create weekly --volumes db --preset config-1y")?;
-    cluster.ctl("backup create --policy weekly")?;
+    cluster.ctl("plan set weekly --for guest:db --backups weekly --keep-backups weekly=52")?;
+    cluster.ctl("backup create --plan weekly")?;
     expect_coverage(&api, &["db protected", "lab/web unprotected"])?;
     cluster.ctl("volume delete db --now --with-snapshots --yes")?;
     cluster.create_volume("db", "8MiB")?;

@@ -18,8 +18,8 @@ const MAIL_HOST: &str = "10.77.0.254";
 const MAIL_SERVER: &str = include_str!("../../../../e2e/tests/e2e/monitoring/smtp_server.py");
 /// The time for a job, in seconds.
 const JOB_SECS: u64 = 600;
-const PAGES: &str = "overview guests volumes volumes/web backups schedules projects nodes nodes/node03 jobs events \
-    trash doctor doctor/web settings settings/alerts settings/users settings/login settings/keys settings/audit";
+const PAGES: &str = "overview guests guests/web plans volumes volumes/web backups projects nodes nodes/node03 jobs \
+    events trash doctor doctor/web settings settings/alerts settings/users settings/login settings/keys settings/audit";
 
 #[test]
 #[ignore = "boots hosts, and needs Chromium"]
@@ -53,7 +53,7 @@ fn boot(lab: &Lab, number: u8) -> Result<Host<'_>> {
 fn operate(lab: &Lab, hosts: &[Host], page: &Page) -> Result<()> {
     let first = &hosts[0];
     form_the_cluster(hosts, page)?;
-    schedule_backups(first, page)?;
+    add_backups(first, page)?;
     let _mail_server = set_up_alerts(lab, page)?;
     change_settings(first, page)?;
 
@@ -132,11 +132,15 @@ fn form_the_cluster(hosts: &[Host], page: &Page) -> Result<()> {
     wait_for_cluster(&hosts[0], 3, 3, 3)?;
     create_volume(page, "web")?;
     write(&hosts[0], "web", 1)?;
-    page.press("Rewind")?;
-    page.submit("Recording the history")
+    log_in_at(page, "overview")?;
+    page.press("Protect guests")?;
+    page.wait_for_text("Likely cost")?;
+    page.wait_for_text("No backups")?;
+    page.submit("Set plan default")?;
+    page.browser.wait_for("//li[contains(strong, 'Protect your guests')]/span[.='Done']")
 }
 
-fn schedule_backups(host: &Host, page: &Page) -> Result<()> {
+fn add_backups(host: &Host, page: &Page) -> Result<()> {
     log_in_at(page, "backups")?;
     page.browser.wait_for("//section[header/h2='Unprotected volumes']//a[.='web']")?;
     page.inspect("unprotected")?;
@@ -150,15 +154,16 @@ fn schedule_backups(host: &Host, page: &Page) -> Result<()> {
     page.press("Test")?;
     page.submit("Repository nas is readable")?;
 
-    page.press("Schedule backups")?;
-    page.fill(&[("name", "nightly")])?;
-    page.wait_for_text("Next runs")?;
-    page.inspect("dialog-schedule")?;
-    page.submit("Saved schedule nightly")?;
+    log_in_at(page, "overview")?;
+    page.press_in("//li[small='No plan makes backups yet.']", "Protect guests")?;
+    page.wait_for_text("Next backups to nas")?;
+    page.inspect("dialog-plan")?;
+    page.submit("Set plan default")?;
+    page.browser.visit("backups")?;
     page.browser.wait_for("//main[not(.//h2='Unprotected volumes')]")?;
-    page.browser.visit("schedules")?;
-    page.press("Run now")?;
-    page.submit("Started schedule nightly")?;
+    page.browser.visit("plans")?;
+    page.press("Back up now")?;
+    page.submit("Started the backups of plan default")?;
     page.browser.visit("volumes/web")?;
     page.browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
 
@@ -175,14 +180,7 @@ fn schedule_backups(host: &Host, page: &Page) -> Result<()> {
     host.sh("echo a long passphrase | blockctl kit save /root/kit")?;
     host.sh("echo a long passphrase | blockctl backup list --kit /root/kit | grep -w web")?;
 
-    page.browser.visit("schedules")?;
-    page.press("Schedule snapshots")?;
-    page.fill(&[("name", "hourly")])?;
-    page.wait_for_text("Next runs")?;
-    page.submit("The volumes of schedule hourly")?;
-    page.tick("volume:web")?;
-    page.submit("Schedule hourly has 1 volume")?;
-    ensure!(host.blockctl("volume show web")?.string("policies/0")? == "hourly");
+    ensure!(host.blockctl("volume show web")?.string("plan")? == "default");
     Ok(())
 }
 
@@ -281,15 +279,18 @@ fn replace_the_drive(hosts: &[Host], page: &Page) -> Result<()> {
 }
 
 fn rewind(host: &Host, page: &Page) -> Result<()> {
-    page.browser.visit("volumes/web")?;
-    // The timeline ends at the latest minute, so the dialog is opened before the volume changes.
-    page.press("Rewind")?;
-    page.choose("mode", "alone")?;
+    log_in_at(page, "guests")?;
+    page.browser.click("//td/a[.='web']")?;
+    // The dialog proposes the latest minute, so it is opened before the volume changes.
+    page.press_in("//tr[contains(., 'Rewind to a minute')]", "Restore")?;
+    page.choose("mode", "in-place")?;
     write(host, "web", 2)?;
     page.fill(&[("confirm", "web")])?;
     page.inspect("dialog-rewind")?;
     wait_until_unused(host)?;
-    page.submit("Rewound web")?;
+    page.submit("Restored web")?;
+    page.inspect("dialog-restored")?;
+    page.close()?;
     eventually(60, || read(host, "web", 1))
 }
 
@@ -323,9 +324,14 @@ fn restore_a_deleted_volume(host: &Host, page: &Page) -> Result<()> {
     page.press("Erase")?;
     page.fill(&[("confirm", "web")])?;
     page.submit("Erased volume web")?;
-    page.tour("deleted", "backups")?;
+    page.tour("deleted", "guests guests/web")?;
+    log_in_at(page, "backups")?;
+    page.inspect("deleted-backups")?;
     page.press_in("//section[header/h2='Deleted volumes']", "Restore")?;
-    page.submit("Restoring web as web")?;
+    page.press_in("//section[header/h2='Timeline']//tr[contains(., 'Backup in nas')]", "Restore")?;
+    page.press_in("//dialog", "Restore")?;
+    eventually(JOB_SECS, || page.wait_for_text("Restored web"))?;
+    page.close()?;
     eventually(JOB_SECS, || read(host, "web", 1))
 }
 
@@ -372,7 +378,9 @@ fn add_a_member(host: &Host, page: &Page) -> Result<()> {
     browser.wait_for("//h1[.='Project lab']")?;
     create_volume(page, "lab/db")?;
     write(host, "lab/db", 3)?;
-    for address in ["overview", "volumes", "volumes/lab%2Fdb", "backups", "schedules", "jobs", "trash"] {
+    for address in
+        "overview guests guests/lab%2Fdb plans volumes volumes/lab%2Fdb backups jobs trash".split(' ')
+    {
         page.tour("member", address)?;
         let text = browser.evaluate("document.body.innerText")?.to_string();
         ensure!(!text.contains("web") && !text.contains("Settings"), "{address} shows a member {text}");

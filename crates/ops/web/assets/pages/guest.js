@@ -1,0 +1,143 @@
+// One guest: its plan, its disks, and every point to which it can return. The name of a disk selects only that disk.
+
+import { get, onRevision } from '../api.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { backUpGuest, snapshotGuest, unprotectedNotice } from '../tasks/guests.js';
+import { protectGuests, targetText } from '../tasks/plans.js';
+import { pointName, pointTime, restoreGuest } from '../tasks/restore.js';
+import {
+  action,
+  actionColumn,
+  adminAction,
+  badge,
+  card,
+  empty,
+  facts,
+  guestLink,
+  heading,
+  muted,
+  notice,
+  segments,
+  table,
+  time,
+  volumeLink,
+} from '../widgets.js';
+
+const SHOWN_AT_FIRST = 20;
+/** @type {[string, string][]} */
+const FILTERS = [
+  ['', 'All'],
+  ['minute', 'Minutes'],
+  ['snapshot', 'Snapshots'],
+  ['backup', 'Backups'],
+];
+
+/** @type {Column<Api.GuestDisk>[]} */
+const DISKS = [
+  { title: 'Volume', class: 'fill', cell: ({ volume, slot }) => [volumeLink(volume), h('small', slot)] },
+  { title: 'Size', class: 'number', cell: (disk) => format.bytes(disk.size_bytes) },
+];
+
+/**
+ * @param {string} name
+ * @param {Api.TimelinePoint} point
+ */
+function describePoint(name, point) {
+  const contents = [
+    pointName(point),
+    format.count(point.disks.length, 'disk'),
+    point.has_configuration && 'with configuration',
+    point.frozen && 'file systems frozen',
+    point.other_guest && 'of an earlier guest with this name',
+  ];
+  const disks = point.disks.filter(({ volume }) => volume !== name).map(({ volume }) => [' ', guestLink(volume)]);
+  return [
+    h('strong', pointTime(point)),
+    h('small', contents.filter(Boolean).join(' · ')),
+    point.problem && h('small.short', format.sentence(point.problem)),
+    point.problem && disks.length > 0 && h('small', 'Restore a single disk instead:', disks),
+  ];
+}
+
+/** @param {Api.GuestSummary} guest */
+function properties({ title, plan, plan_source: source, last_backup_ms: backedUp, in_use: isInUse }) {
+  return facts(
+    title && ['Name', title],
+    ['Plan', h('a', { href: '#/plans' }, plan ?? 'None')],
+    source && ['Plan applies to', targetText(source)],
+    ['Last backup', backedUp ? time(backedUp) : muted('None')],
+    ['In use', isInUse ? 'Yes' : 'No'],
+  );
+}
+
+/** @param {PageContext} context */
+export function open({ name, reload }) {
+  /** @type {Api.GuestTimeline} */
+  let timeline;
+  let filter = '';
+  let limit = SHOWN_AT_FIRST;
+
+  /** @param {Api.TimelinePoint} point */
+  const restoreButton = (point) => action('Restore', () => restoreGuest(name, timeline.guest, point), 'small');
+  /** @type {Column<Api.TimelinePoint>[]} */
+  const columns = [
+    { title: 'Point', class: 'fill', cell: (point) => describePoint(name, point) },
+    { title: 'Age', class: 'wide', cell: (point) => time(point.taken_ms) },
+    actionColumn((point) => !point.problem && restoreButton(point)),
+  ];
+
+  /** @param {string} kind */
+  function choose(kind) {
+    filter = kind;
+    reload();
+  }
+
+  function showAll() {
+    limit = Infinity;
+    reload();
+  }
+
+  function timelineCard() {
+    const points = timeline.points.filter(({ kind }) => !filter || kind === filter);
+    return card(
+      'Timeline',
+      segments('Kind of point', FILTERS, filter, choose),
+      points.length > 0
+        ? table(columns, points.slice(0, limit), (point) => point.id)
+        : empty('snapshot', 'No points yet', 'Minutes, snapshots and backups appear here when they are taken.'),
+      points.length > limit && h('footer', h('button.small', { onclick: showAll }, `Show all ${points.length}`)),
+    );
+  }
+
+  function view() {
+    const { guest, findings } = timeline;
+    const exists = guest.state !== 'absent';
+    const isOneDisk = guest.name !== name && guest.disks.some(({ volume }) => volume === name);
+    const problems = [...guest.problems, ...findings].map(format.sentence);
+    const disks = table(DISKS, guest.disks, (disk) => disk.volume);
+    const controls = [
+      !guest.plan && adminAction('Protect guests', protectGuests, 'primary'),
+      action('Snapshot', () => snapshotGuest(guest.name)),
+      action('Back up', () => backUpGuest(guest.name)),
+    ];
+    const status = badge(exists ? guest.state : 'deleted');
+    return [
+      heading({ title: name, parent: ['#/guests', 'Guests'], status }, exists && !isOneDisk && controls),
+      h(
+        'div.problems',
+        isOneDisk && notice('warn', 'This is the timeline of one disk', ['The whole guest: ', guestLink(guest.name)]),
+        unprotectedNotice(guest),
+        problems.length > 0 && notice('warn', 'This guest needs attention', ...problems),
+      ),
+      exists && h('section.card.properties', properties(guest)),
+      timelineCard(),
+      exists && card('Disks', null, disks),
+    ];
+  }
+
+  const load = onRevision(async () => {
+    timeline = await get('/guests/{name}/timeline', { name });
+  });
+  return { title: name, needsLeader: true, load, view };
+}
