@@ -156,8 +156,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Snapshots of policy {{ $labels.policy }} are overdue
-          description: The number of affected volumes is {{ $value }}. `blockctl snapshot policy show {{ $labels.policy }}` gives the reason.
+          summary: Snapshots of plan {{ $labels.policy }} are overdue
+          description: The number of affected volumes is {{ $value }}. `blockctl plan list {{ $labels.policy }}` gives the reason.
           runbook_url: docs/guides/runbook.md#blockdpolicylate
 
   - name: blockd-backups
@@ -179,7 +179,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Backups of policy {{ $labels.policy }} are overdue
+          summary: Backups of plan {{ $labels.policy }} are overdue
           description: The number of affected volumes is {{ $value }}. A restore would lose more data than planned.
           runbook_url: docs/guides/runbook.md#blockdbackupoverdue
 
@@ -215,7 +215,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Restore drills of policy {{ $labels.policy }} are overdue
+          summary: Restore drills of plan {{ $labels.policy }} are overdue
           description: The number of volumes whose backups were not tested in time is {{ $value }}.
           runbook_url: docs/guides/runbook.md#blockddrilloverdue
 

@@ -33,7 +33,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: a, policy: p}
             exp_annotations:
-              summary: Backups of policy p are overdue
+              summary: Backups of plan p are overdue
               description: The number of affected volumes is 3. A restore would lose more data than planned.
               runbook_url: docs/guides/runbook.md#blockdbackupoverdue
       - {alertname: BlockdBackupOverdue, eval_time: 12m, exp_alerts: []}
@@ -97,7 +97,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, policy: p}
             exp_annotations:
-              summary: Restore drills of policy p are overdue
+              summary: Restore drills of plan p are overdue
               description: The number of volumes whose backups were not tested in time is 1.
               runbook_url: docs/guides/runbook.md#blockddrilloverdue
       - {alertname: BlockdDrillOverdue, eval_time: 12m, exp_alerts: []}

@@ -216,7 +216,7 @@ tests:
               description: Volumes have been degraded for 30 minutes. Their number is now 3.
               runbook_url: docs/guides/runbook.md#blockdvolumesdegraded
 
-  - name: one alert covers all volumes of a policy
+  - name: one alert covers all volumes of a plan
     interval: 1m
     input_series:
       - {series: 'blockd_policy_late{cluster="a", policy="nightly", volume="db"}', values: 1x10}
@@ -229,8 +229,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, policy: nightly}
             exp_annotations:
-              summary: Snapshots of policy nightly are overdue
-              description: The number of affected volumes is 2. `blockctl snapshot policy show nightly` gives the reason.
+              summary: Snapshots of plan nightly are overdue
+              description: The number of affected volumes is 2. `blockctl plan list nightly` gives the reason.
               runbook_url: docs/guides/runbook.md#blockdpolicylate
 
   - name: clusters are 79 %, 85 % and 91 % full, and one has no drives
