@@ -9,7 +9,7 @@ mod mapping;
 mod mapping_service;
 mod migration;
 mod names_and_sizes;
-mod policies;
+mod plans;
 mod projects;
 mod qos;
 mod resize;
