@@ -1,7 +1,8 @@
-//! The disks of a guest are captured at one instant, without any option.
+//! The disks of a guest are captured and restored at one instant, without any option.
 
 use super::*;
-use e2e::Host;
+use crate::safety::site;
+use e2e::{Host, eventually};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Writes a rising counter to each disk in turn, so that no disk is ever ahead of an earlier one.
@@ -14,6 +15,11 @@ fn count_until(stop: &AtomicBool, disks: &mut [Client]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns whether [`count_until`] has ever left these counters on three disks.
+fn is_one_instant(counters: &[u64]) -> bool {
+    counters.iter().rev().is_sorted() && counters[0] - counters[2] <= 1
 }
 
 #[test]
@@ -48,11 +54,122 @@ fn a_plan_backs_up_each_guest_at_one_instant() -> Result<()> {
             counters.push(u64::from_le_bytes(image[..8].try_into()?));
             assert_eq!(cluster.snapshots(disk)?.len(), 1, "only the base of the next backup remains");
         }
-        let is_one_instant = counters.iter().rev().is_sorted() && counters[0] - counters[2] <= 1;
-        ensure!(is_one_instant, "guest {guest} never had the counters {counters:?}");
+        ensure!(is_one_instant(&counters), "guest {guest} never had the counters {counters:?}");
     }
     clients.into_iter().for_each(Client::disconnect);
     cluster.destroy()
+}
+
+/// A guest of each kind, with its disks and their labels. The node runs at most four backups or restores at once.
+const GUESTS: [(&str, [&str; 3], &str); 3] = [
+    ("vm-100", ["boot", "data", "log"], "--label pve.guest=100 --label pve.owner=site"),
+    ("shop", ["index", "orders", "wal"], "--label guest=shop"),
+    ("mail", ["mail-disk-0", "mail-disk-1", "mail-disk-2"], ""),
+];
+
+/// The ID of a point, and the counters of its disks.
+type Point = (String, Vec<u64>);
+
+#[test]
+#[ignore = "waits for the start of a minute"]
+fn every_kind_of_point_restores_all_disks_of_a_guest_at_one_instant() -> Result<()> {
+    let cluster = site::start(1)?;
+    // The plan must cover disks that are created later.
+    let plan = "plan set p --for cluster --rewind 1h --backups yearly --keep-backups last=1";
+    cluster.command(plan).words("--keep-snapshots last=60 --snapshots").arg("* * * * *").run()?;
+    let mut clients = Vec::new();
+    for (_, disks, labels) in GUESTS {
+        for disk in disks {
+            cluster.create_volume(disk, &format!("1MiB {labels}"))?;
+            clients.push(site::open(&cluster, disk)?);
+        }
+    }
+    let stop = &AtomicBool::new(false);
+    let points = std::thread::scope(|scope| {
+        let writers =
+            Vec::from_iter(clients.chunks_mut(3).map(|disks| scope.spawn(move || count_until(stop, disks))));
+        let points = capture_and_copy(&cluster);
+        stop.store(true, Ordering::Relaxed);
+        writers
+            .into_iter()
+            .try_for_each(|writer| writer.join().expect("the writer does not panic"))
+            .and(points)
+    })?;
+    clients.into_iter().for_each(Client::disconnect);
+
+    for ((guest, disks, _), points) in GUESTS.into_iter().zip(points) {
+        let last = read_counters(&cluster, disks)?;
+        for (point, counters) in points {
+            ensure!(counters[0] < last[0], "{guest} has not written after {point}");
+            let restored = cluster.json(&format!("restore {guest} {point} --yes"))?;
+            assert_eq!(read_counters(&cluster, disks)?, counters, "{point} of {guest}");
+            cluster.ctl(&format!("restore {guest} {} --yes", restored.string("previous")?))?;
+            assert_eq!(read_counters(&cluster, disks)?, last, "the state of {guest} that {point} replaced");
+        }
+        for disk in disks {
+            eventually(60, || cluster.ctl(&format!("volume delete {disk} --with-snapshots --yes")))?;
+        }
+        cluster.ctl(&format!("restore {guest} trash --yes"))?;
+        assert_eq!(read_counters(&cluster, disks)?, last, "{guest} from the trash");
+    }
+    cluster.destroy()
+}
+
+/// Gives each of the running [`GUESTS`] a point of every kind, and reads those through copies.
+fn capture_and_copy(cluster: &Cluster) -> Result<Vec<Vec<Point>>> {
+    cluster.ctl("backup create --plan p")?;
+    let since_ms = platform::wall_ms();
+    let mut all = Vec::new();
+    for (guest, ..) in GUESTS {
+        cluster.ctl(&format!("snapshot create {guest}@manual"))?;
+        cluster.refused(&format!("restore {guest} @manual --yes"), "E2858")?;
+        let wait_for = |kind: &str, prefix: &str| {
+            eventually(200, || {
+                let timeline = cluster.json(&format!("timeline {guest}"))?;
+                let found = timeline.list("points")?.iter().find(|point| {
+                    point["kind"] == kind
+                        && point["taken_ms"].as_u64() > Some(since_ms)
+                        && point["id"].as_str().is_some_and(|id| id.starts_with(prefix))
+                });
+                Ok(found.with_context(|| format!("no new {kind}: {timeline}"))?.string("id")?.to_owned())
+            })
+        };
+        let mut points = Vec::new();
+        for point in
+            [wait_for("minute", "")?, wait_for("snapshot", "@p-")?, "@manual".into(), "latest-backup".into()]
+        {
+            let counters = read_copy(cluster, guest, &point)?;
+            ensure!(
+                counters[2] > 0 && is_one_instant(&counters),
+                "{point} of {guest} has the counters {counters:?}"
+            );
+            points.push((point, counters));
+        }
+        all.push(points);
+    }
+    Ok(all)
+}
+
+fn read_copy(cluster: &Cluster, guest: &str, point: &str) -> Result<Vec<u64>> {
+    let disks = ["copy-disk-0", "copy-disk-1", "copy-disk-2"];
+    cluster.ctl(&format!("restore {guest} {point} --as copy"))?;
+    let counters = read_counters(cluster, disks)?;
+    for disk in disks {
+        eventually(60, || cluster.ctl(&format!("volume delete {disk} --now --with-snapshots --yes")))?;
+        cluster.wait(disk, "deleted")?;
+    }
+    Ok(counters)
+}
+
+fn read_counters(cluster: &Cluster, disks: [&str; 3]) -> Result<Vec<u64>> {
+    let mut counters = Vec::new();
+    for disk in disks {
+        let mut client = site::open(cluster, disk)?;
+        counters.push(u64::from_le_bytes(client.read(0, 4096)?[..8].try_into()?));
+        client.disconnect();
+        cluster.wait(disk, "detached")?;
+    }
+    Ok(counters)
 }
 
 #[test]
