@@ -167,14 +167,16 @@ fn may_pass_later(error: &Failure, index: usize) -> bool {
 /// Sends one step as a part of the dry run `run`, and adds the points that it would delete to its details.
 async fn check_step(control: &Control, run: u128, step: &mut Step) -> Result<()> {
     if let Request::Plan { spec, .. } = &step.request {
-        let losses = preview_plan(control, spec).await?.losses;
+        let losses = preview_plan(control, Some(run), spec).await?.losses;
         protection::announce(step, losses);
     }
     send(control, Some(run), &step.request).await.map(drop)
 }
 
-async fn preview_plan(control: &Control, spec: &v1::PlanSpec) -> Result<v1::PlanPreview> {
-    Ok(control.call(v1::PreviewPlanRequest { spec: Some(spec.clone()) }, Rpc::preview_plan).await?)
+/// Within a dry run, the preview includes the effects of the earlier steps.
+async fn preview_plan(control: &Control, run: Option<u128>, spec: &v1::PlanSpec) -> Result<v1::PlanPreview> {
+    let request = v1::PreviewPlanRequest { spec: Some(spec.clone()) };
+    Ok(control.send(run, request, Rpc::preview_plan).await?.unwrap_or_default())
 }
 
 /// Sends one step, as a part of the dry run `run` if that is given. Returns the ID of the job that it has started.
@@ -194,9 +196,9 @@ async fn send(control: &Control, run: Option<u128>, request: &Request) -> Result
         Request::Grow(request) => send!(request, resize_volume).and(Some(&request.name)),
         Request::Plan { spec, losses } => {
             let mut request = v1::SetPlanRequest { spec: Some(spec.clone()), ..Default::default() };
-            // An earlier step can outdate a confirmation. Without one, the cluster refuses and lists the losses.
+            // The losses may have changed since the user saw them. Without a confirmation, the cluster refuses.
             if !losses.is_empty() {
-                let preview = preview_plan(control, spec).await?;
+                let preview = preview_plan(control, run, spec).await?;
                 if preview.losses.iter().all(|loss| protection::is_announced(loss, losses)) {
                     request.confirmation = preview.confirmation;
                 }
