@@ -112,7 +112,23 @@ fn every_kind_of_point_restores_all_disks_of_a_guest_at_one_instant() -> Result<
         cluster.ctl(&format!("restore {guest} trash --yes"))?;
         assert_eq!(read_counters(&cluster, disks)?, last, "{guest} from the trash");
     }
+    check_shortening(&cluster)?;
     cluster.destroy()
+}
+
+/// A file that shortens the plan names the points that it deletes, and needs confirmation.
+fn check_shortening(cluster: &Cluster) -> Result<()> {
+    let file = "plans: {p: {for: [cluster], rewind: 1h, snapshots: {schedule: '* * * * *', keep: {last: 60}}, \
+                backups: [{repository: r, schedule: yearly, keep: {last: 1}}]}}";
+    std::fs::write(cluster.path("f.yaml"), file)?;
+    cluster.create_volume("v", "1MiB")?;
+    cluster.ctl("plan set p --keep-backups last=2 --yes")?;
+    (0..2).try_for_each(|_| cluster.ctl("backup create --plan p").map(drop))?;
+    cluster.refused("apply -f f.yaml", "E1921")?.mentions(&["delete 1 backup of v from"])?;
+    cluster.ctl("apply -f f.yaml --yes")?;
+    cluster.ctl("backup create --plan p")?;
+    assert_eq!(backup_ids(cluster, "v")?.len(), 1);
+    Ok(())
 }
 
 /// Gives each of the running [`GUESTS`] a point of every kind, and reads those through copies.
