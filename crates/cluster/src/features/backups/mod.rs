@@ -42,6 +42,7 @@ pub use self::activity::activity;
 pub(crate) use self::activity::{note_activity, restart_age};
 pub(crate) use self::commands::set_hold;
 pub use self::schedules::{affects_shared_schedules, shared_schedules};
+pub(crate) use repositories::check_writable;
 
 use self::context::BackupContext;
 use self::housekeeping::Housekeeping;

@@ -191,8 +191,13 @@ pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryReque
 /// they have taken snapshots for it.
 pub(super) fn check_taken_over(cx: &BackupContext, name: &str, work: &Work) -> Result<()> {
     let writes = matches!(work, Work::Backup(_) | Work::Metadata(_) | Work::Prune(_) | Work::Delete(_));
+    if writes { check_writable(cx, name) } else { Ok(()) }
+}
+
+/// Refuses a repository from a recovery kit until it has been taken over.
+pub(crate) fn check_writable(cx: &BackupContext, name: &str) -> Result<()> {
     let config = cx.tables.find::<RepositoryConfig>(name);
-    if writes && config.is_some_and(|config| config.recovered_from.is_some()) {
+    if config.is_some_and(|config| config.recovered_from.is_some()) {
         let failure =
             Failure::new(ErrorCode::REPOSITORY_NOT_TAKEN_OVER, format!("repository {name} is read-only"))
                 .cause("it comes from a recovery kit, and the old site may still be using it")

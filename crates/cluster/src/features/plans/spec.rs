@@ -2,6 +2,7 @@
 
 use crate::core::calls::call::Result;
 use crate::core::commands::validate::{check_name, check_volume_name};
+use crate::features::backups::check_writable;
 use crate::features::backups::context::BackupContext;
 use crate::state::MetaState;
 use crate::stored::TakeSnapshots;
@@ -128,6 +129,7 @@ fn check_backups(cx: &BackupContext, spec: &PlanSpec, entry: &v1::PlanBackups) -
     if cx.tables.find::<RepositoryConfig>(&repository).is_some_and(|config| config.as_of_ms.is_some()) {
         return Err(invalid(spec, format!("repository {repository} is read-only")));
     }
+    check_writable(cx, &repository)?;
     check_schedule(spec, &entry.schedule)?;
     if Series::new(&entry.schedule, entry.keep).keep.keeps_all() {
         return Err(invalid(
@@ -165,7 +167,7 @@ pub(super) fn snapshot_schedule(spec: &PlanSpec, now_ms: u64) -> Option<Schedule
 /// Returns the plan that the guided start offers.
 pub(super) fn suggested(state: &MetaState) -> PlanSpec {
     let mut repositories = state.backups().named::<RepositoryConfig>();
-    let writable = repositories.find(|(_, config)| config.connected && config.as_of_ms.is_none());
+    let writable = repositories.find(|(_, config)| config.connected && !config.is_read_only());
     let backups = writable.map(|(name, _)| v1::PlanBackups {
         repository: name.into(),
         schedule: "daily".into(),

@@ -215,3 +215,14 @@ fn the_suggested_plan_is_valid_and_a_cost_follows_the_data() {
     // Each of three copies keeps a week of changes. In a year, all data has changed.
     assert_eq!([cost.data_bytes, cost.cluster_bytes, cost.repository_bytes], [1000, 3 * 7 * 20, 3000]);
 }
+
+#[test]
+fn no_plan_uses_a_repository_from_a_kit_before_it_is_taken_over() {
+    let mut fleet = site(&["v"]);
+    let config =
+        RepositoryConfig { connected: true, recovered_from: Some("old".into()), ..Default::default() };
+    fleet.admin(row_request("r", &config)).unwrap();
+    assert!(fleet.read(rpc::ListPlans).suggested.unwrap().backups.is_empty());
+    let request = plan_request(backup_plan("p", "cluster", "daily", 3));
+    assert_eq!(fleet.code(request), Err(ErrorCode::REPOSITORY_NOT_TAKEN_OVER));
+}
