@@ -11,17 +11,6 @@ import { errorOf, waitFor } from './jobs.js';
 
 const MINUTE_MS = 60000;
 const HOST_SETTINGS_UNCONFIRMED = 'E2861';
-/**
- * Why a guest with each value of the label `pve.state` cannot be restored in place.
- * @type {Record<string, Failure>}
- */
-const IRREPLACEABLE = {
-  hibernated: {
-    message: 'the guest is hibernated, and its saved memory would not match the disks',
-    remedy: 'resume it and shut it down, or restore it as a new guest',
-  },
-  template: { message: 'the guest is a template, whose disks never change', remedy: 'restore it as a new guest' },
-};
 
 /** @param {string} name */
 export function showGuest(name) {
@@ -151,17 +140,6 @@ async function restore(fields, show) {
   };
 }
 
-/**
- * A restore of only the disks may never reach the checks of Proxmox VE.
- * @param {Api.GuestSummary} guest
- */
-async function checkReplaceable({ disks }) {
-  for (const { volume } of disks) {
-    const state = (await get('/volumes/{name}', { name: volume })).labels['pve.state'];
-    if (Object.hasOwn(IRREPLACEABLE, state)) throw IRREPLACEABLE[state];
-  }
-}
-
 /** @param {Values} values */
 function configurationFields(values) {
   if (!isAdmin()) return h('p', 'Only the disks are restored. The configuration needs a cluster administrator.');
@@ -218,8 +196,7 @@ export const restoreGuest = task((name, guest, point) => {
     ],
     confirm: (values) => exists && !isCopy(values) && name,
     submit: 'Restore',
-    async run(values, show) {
-      if (exists && !isCopy(values)) await checkReplaceable(guest);
+    run(values, show) {
       /** @type {Restore} */
       const fields = {
         name,

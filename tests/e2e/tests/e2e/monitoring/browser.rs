@@ -270,6 +270,8 @@ fn rewind_a_guest(cluster: &Cluster, browser: &Browser, guest: &str) -> Result<(
     cluster.ctl("volume label vm-100-disk-0 pve.state=hibernated")?;
     browser.fill("//dialog//input[@name='confirm']", &format!("{guest}{ENTER}"))?;
     browser.wait_for("//dialog//strong[contains(., 'is hibernated')]")?;
+    let errors = browser.console_errors()?;
+    ensure!(errors.len() == 1, "expected only the refused request in the console: {errors:#?}");
     cluster.ctl("volume label vm-100-disk-0 pve.state-")?;
     for disk in GUEST_DISKS {
         site::fill(cluster, disk, &new)?;

@@ -180,6 +180,7 @@ impl Draft<'_> {
             let fix = format!("restore it as a new guest: blockctl restore {name} {id} --copy");
             return Err(Failure::new(ErrorCode::GUEST_ID_REUSED, message).fix(fix).into());
         }
+        subject.present().try_for_each(|member| check_may_change(state, member))?;
         let mut guarded = BTreeSet::from_iter(subject.present().map(|member| member.volume));
         for (disk, occupant) in self.work.disks.iter_mut().zip(occupants(subject, point)) {
             if let Some(occupant) = occupant {
@@ -284,6 +285,20 @@ impl Draft<'_> {
         };
         self.subject.members.iter().filter(is_guarded).map(describe).collect()
     }
+}
+
+/// Refuses the disk of a template or of a hibernated guest. A restore of only the disks may never reach a host's checks.
+fn check_may_change(state: &MetaState, member: &Member) -> Result<()> {
+    let (condition, fix) = match label(state, member.volume, swap::PVE_STATE).map(String::as_str) {
+        Some("hibernated") => (
+            "hibernated, and its saved memory would not match the disk",
+            "resume it and shut it down, or restore a copy with --copy",
+        ),
+        Some("template") => ("a template, whose disks never change", "restore a copy with --copy"),
+        _ => return Ok(()),
+    };
+    let message = format!("the guest of disk {} is {condition}", member.name);
+    Err(Failure::new(ErrorCode::NOT_RECOVERED, message).fix(fix).into())
 }
 
 /// Returns for each disk of the point the volume whose place it takes.

@@ -29,8 +29,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// With this label, a hibernated VM would resume on the volume.
 const PVE_BRANCH: &str = "pve.branch";
+/// Says that a guest is hibernated or a template.
+pub(super) const PVE_STATE: &str = "pve.state";
 /// The labels that tie a volume to its guest.
-const TIES: [&str; 7] = [LABEL, PVE_GUEST, PVE_DISK, PVE_BRANCH, "pve.name", "pve.elsewhere", "pve.state"];
+const TIES: [&str; 7] = [LABEL, PVE_GUEST, PVE_DISK, PVE_BRANCH, "pve.name", "pve.elsewhere", PVE_STATE];
 
 /// Returns a name such as `db-before-j7` for the disk with this index.
 pub(super) fn side_name(name: &str, index: usize, word: &str, job: JobId) -> Result<String> {

@@ -236,3 +236,17 @@ fn a_new_cluster_restores_a_vm_under_its_own_owner() {
     finish(&mut fleet, job);
     assert_eq!(fleet.show(DISKS[1]).labels["pve.owner"], "a");
 }
+
+#[test]
+fn no_disk_of_a_template_or_a_hibernated_vm_is_restored_in_place() {
+    for condition in ["hibernated", "template"] {
+        let mut fleet = vm();
+        fleet.set_labels(DISKS[1], &format!("pve.state={condition}"));
+        for name in ["vm-100", DISKS[1]] {
+            let failure = fleet.admin_delayed(request(name, "@s", "")).unwrap_err().failure();
+            assert!(failure.message.contains(condition), "{failure}");
+        }
+        let job = start(&mut fleet, DISKS[1], "@s", "tmp");
+        finish(&mut fleet, job);
+    }
+}
