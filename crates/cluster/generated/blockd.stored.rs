@@ -6191,6 +6191,8 @@ pub enum RecoverStage {
     Abort = 8,
     /// Ends the failed job, once the guest is unlocked.
     Fail = 9,
+    /// Before the switch, begins the hidden snapshots from which deleted or replaced volumes are cloned.
+    Fork = 10,
 }
 impl RecoverStage {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -6209,6 +6211,7 @@ impl RecoverStage {
             Self::Finish => "RECOVER_STAGE_FINISH",
             Self::Abort => "RECOVER_STAGE_ABORT",
             Self::Fail => "RECOVER_STAGE_FAIL",
+            Self::Fork => "RECOVER_STAGE_FORK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6224,6 +6227,7 @@ impl RecoverStage {
             "RECOVER_STAGE_FINISH" => Some(Self::Finish),
             "RECOVER_STAGE_ABORT" => Some(Self::Abort),
             "RECOVER_STAGE_FAIL" => Some(Self::Fail),
+            "RECOVER_STAGE_FORK" => Some(Self::Fork),
             _ => None,
         }
     }

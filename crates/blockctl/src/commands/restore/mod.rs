@@ -129,7 +129,7 @@ impl Restore {
 /// Returns the reminder for new keys. A volume that was rolled back or has only returned keeps its key.
 async fn key_reminder(control: &Control, result: &v1::GuestRestored, copy: bool) -> String {
     let has_returned = result.point.starts_with("trash:") || result.point.starts_with("before:");
-    if has_returned || (!copy && result.previous().starts_with('@')) {
+    if !copy && (has_returned || result.previous().starts_with('@')) {
         return String::new();
     }
     for disk in &result.disks {

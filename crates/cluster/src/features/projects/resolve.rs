@@ -119,7 +119,7 @@ pub fn resolve_new(
     let given = config.properties.iter().filter_map(|(property, value)| Some((*property, value.clone()?)));
     let mut local = Properties::from_iter(given);
     let mut initial = BTreeMap::new();
-    let is_sibling = |source: &VolumeId| project_of(&state.volumes[source].name) == project_of(name);
+    let is_sibling = |source: &VolumeId| super::project_of_volume(state, *source) == project_of(name);
     let model = source.filter(|source| !local.contains_key(&Property::Class) && is_sibling(source));
     if let Some(entry) = model.and_then(|model| catalog_entry(state, model)) {
         // The properties that only a volume can have describe its guest or its claim, and a clone has another.
@@ -185,7 +185,8 @@ pub fn resolve_new(
 
 /// Refuses a clone's `own` chunk size unless it is that of its source.
 fn check_chunk_size(state: &MetaState, source: VolumeId, own: Option<&Value>) -> Result<(), AdminRefusal> {
-    let size = Value::Number(state.branches[&state.volumes[&source].branch].geometry.chunk_bytes());
+    let branch = state.any_volume(source).expect("the caller looked it up").branch;
+    let size = Value::Number(state.branches[&branch].geometry.chunk_bytes());
     let Some(own) = own.filter(|own| **own != size) else { return Ok(()) };
     let property = Property::ChunkSize;
     let expected = format!("{}, as in the source of the clone", property.format(&size));
@@ -200,7 +201,7 @@ fn replication_with(
     placement: &Placement,
     mut get: impl FnMut(Property) -> Option<Value>,
 ) -> Result<Class, AdminRefusal> {
-    let inherited = || Some(state.branches[&state.volumes[&source?].branch].class);
+    let inherited = || Some(state.branches[&state.any_volume(source?)?.branch].class);
     let mut class = requested.or_else(inherited).unwrap_or_default();
     let count = |value: Option<Value>| u32::try_from(value?.number()?).ok();
     let is_explicit = requested.is_some_and(|class| !class.automatic);

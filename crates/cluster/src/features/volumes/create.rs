@@ -1,6 +1,6 @@
 //! The command that creates a volume, which is either empty or a [clone](super::clone::commands).
 
-use super::clone::commands::sealed_point;
+use super::clone::commands::{Sources, sealed_point};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
@@ -24,14 +24,13 @@ struct Parent {
 
 impl Parent {
     /// Fails unless a clone of `size` bytes can be created from the snapshot.
-    fn find(state: &MetaState, view: ViewId, size: u64) -> Result<Parent, AdminRefusal> {
+    fn find(state: &MetaState, view: ViewId, size: u64, sources: Sources) -> Result<Parent, AdminRefusal> {
         let ViewId { branch, generation } = view;
-        let snapshot = sealed_point(state, view.key())?;
+        let snapshot = sealed_point(state, view.key(), sources)?;
         let is_fork_point = snapshot.is_fork_point();
-        let name = if is_fork_point {
-            state.volumes[&snapshot.volume].name.clone()
-        } else {
-            state.snapshot_name(branch, generation)
+        let name = match state.any_volume(snapshot.volume) {
+            Some(volume) if is_fork_point => volume.name.clone(),
+            _ => state.snapshot_name(branch, generation),
         };
         if size < snapshot.size {
             return Err(AdminRefusal::CloneSmaller { name, size: snapshot.size, to: size });
@@ -48,7 +47,7 @@ pub(super) struct Checked {
 }
 
 impl VolumeCreate {
-    pub(super) fn check(&self, state: &MetaState) -> Result<Checked, AdminRefusal> {
+    pub(super) fn check(&self, state: &MetaState, sources: Sources) -> Result<Checked, AdminRefusal> {
         if state.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }
@@ -64,7 +63,8 @@ impl VolumeCreate {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: self.name.clone() });
         }
 
-        let parent = self.parent.map(|view| Parent::find(state, view, self.geometry.size)).transpose()?;
+        let parent =
+            self.parent.map(|view| Parent::find(state, view, self.geometry.size, sources)).transpose()?;
         let mut geometry = self.geometry;
         if let Some(view) = self.parent {
             geometry.chunk_shift = state.branches[&view.branch].geometry.chunk_shift;
@@ -82,17 +82,9 @@ impl VolumeCreate {
         state.check_plan_in(&self.plan, &placement)?;
         Ok(Checked { parent, geometry, placement })
     }
-}
 
-impl Apply for VolumeCreate {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::Free
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let Checked { parent, geometry, placement } = self.check(state)?;
+    pub(super) fn create(&self, state: &mut MetaState, at: u64, sources: Sources) -> Decision {
+        let Checked { parent, geometry, placement } = self.check(state, sources)?;
 
         let link = parent.as_ref().map(|parent| parent.level);
         let (volume, branch) = state.add_volume(at, &self.name, geometry, self.class, link, &self.plan);
@@ -115,6 +107,18 @@ impl Apply for VolumeCreate {
         state.assign_creator(at, branch, &self.plan);
         projects::catalog_created(state, at, volume, self);
         Ok(AdminResponse::of(&v1::VolumeCreated { id: volume.0 }))
+    }
+}
+
+impl Apply for VolumeCreate {
+    type Output = Decision;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
+        self.create(state, at, Sources::Live)
     }
 
     fn level(&self) -> FeatureLevel {

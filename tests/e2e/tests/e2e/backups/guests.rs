@@ -109,6 +109,7 @@ fn every_kind_of_point_restores_all_disks_of_a_guest_at_one_instant() -> Result<
         for disk in disks {
             eventually(60, || cluster.ctl(&format!("volume delete {disk} --with-snapshots --yes")))?;
         }
+        assert_eq!(read_copy(&cluster, guest, "trash")?, last, "a copy of {guest} from the trash");
         cluster.ctl(&format!("restore {guest} trash --yes"))?;
         assert_eq!(read_counters(&cluster, disks)?, last, "{guest} from the trash");
     }

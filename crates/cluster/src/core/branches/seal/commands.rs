@@ -18,7 +18,7 @@ use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{
     AbortedSealFlushed, Phase, RewindPoint, RunOrigin, Seal, SealAbort, Sealed, Snapshot, SnapshotCreate,
-    SnapshotItem, SnapshotState, SnapshotsStarted, ViewId,
+    SnapshotItem, SnapshotState, SnapshotsStarted, ViewId, Volume,
 };
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, Generation, ScheduleId};
@@ -91,7 +91,11 @@ impl MetaState {
         }
         // Validate every item first, so that a refusal changes nothing.
         for item in items {
-            self.check_item(item)?;
+            match (owner, self.trash.get(&item.volume)) {
+                // A restore can copy a volume that is in the trash.
+                (SnapshotOwner::ForkPoint, Some(trashed)) => self.check_item_of(&trashed.volume, item)?,
+                _ => self.check_item(item)?,
+            }
             if !owner.is_allowed_on_hold() {
                 self.check_not_held(item.volume)?;
             }
@@ -149,7 +153,10 @@ impl MetaState {
 
     /// Checks that the volume can start a seal for this snapshot now.
     pub fn check_item(&self, item: &SnapshotItem) -> Result<(), AdminRefusal> {
-        let volume = self.live_volume(item.volume)?;
+        self.check_item_of(self.live_volume(item.volume)?, item)
+    }
+
+    fn check_item_of(&self, volume: &Volume, item: &SnapshotItem) -> Result<(), AdminRefusal> {
         let name = || volume.name.clone();
         if volume.branch != item.branch {
             return Err(AdminRefusal::Changed { name: name() });

@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 type Point = (BranchId, Generation);
 
 /// Returns the name of a hidden snapshot. It is not a valid user name, so it cannot collide with one.
-pub(super) fn hidden_name(id: u128) -> String {
+pub(crate) fn hidden_name(id: u128) -> String {
     format!("~{id:032x}")
 }
 
@@ -59,10 +59,24 @@ impl Apply for ForkPoint {
     }
 }
 
+/// The volumes that may be the source of a clone. Only the restore of a guest clones one in the trash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sources {
+    Live,
+    LiveOrTrashed,
+}
+
 /// Returns the snapshot at `point` if it can be cloned. Hidden snapshots qualify.
-pub(crate) fn sealed_point(state: &MetaState, point: Point) -> Result<&Snapshot, AdminRefusal> {
+pub(crate) fn sealed_point(
+    state: &MetaState,
+    point: Point,
+    sources: Sources,
+) -> Result<&Snapshot, AdminRefusal> {
     let full = || state.snapshot_name(point.0, point.1);
-    let row = state.snapshots.get(&point).filter(|s| state.volumes.contains_key(&s.volume));
+    let row = state
+        .snapshots
+        .get(&point)
+        .filter(|s| sources == Sources::LiveOrTrashed || state.volumes.contains_key(&s.volume));
     let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
     if row.state() == SnapshotState::Sealing {
         return Err(AdminRefusal::NotSealed { name: full() });
@@ -104,7 +118,7 @@ pub fn check_rollback(
     if row.branch != expected {
         return Err(AdminRefusal::Changed { name: name() });
     }
-    let source = sealed_point(state, point)?;
+    let source = sealed_point(state, point, Sources::Live)?;
     if source.volume != volume || source.is_fork_point() {
         let name = state.snapshot_name(point.0, point.1);
         return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name });

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | Minute, snapshot | Safety snapshots, rollback | Clones |
 //! | Backup | Restore under temporary names, verification, swap | The same, with free names |
-//! | Trash, replaced state | Undelete or rename, swap | The same, with free names |
+//! | Trash, replaced state | Undelete or rename, swap | Fork points, clones |
 //!
 //! A host of Proxmox VE locks its guest before these steps, and writes the configuration after them.
 //!
@@ -46,7 +46,8 @@ use crate::features::{projects, volumes};
 use crate::registry::{Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
-    DiskRoute, GuardedVolume, RecoverJob, RecoverProgress, RecoverStage, RecoverStart, RecoverStep,
+    DiskRoute, GuardedVolume, RecoverDisk, RecoverJob, RecoverProgress, RecoverStage, RecoverStart,
+    RecoverStep,
 };
 use errors::{ErrorCode, Failure};
 use proto::{JobId, VolumeId};
@@ -130,6 +131,13 @@ impl GuardedVolume {
     }
 }
 
+impl RecoverDisk {
+    /// Returns whether it is to be a clone of a deleted or replaced volume, whose contents no snapshot has yet.
+    fn lacks_fork_point(&self) -> bool {
+        self.route() == DiskRoute::Clone && self.view.is_none()
+    }
+}
+
 impl RecoverJob {
     fn refusal(&self, cause: impl AsRef<str>, fix: impl Into<String>) -> AdminRefusal {
         let message = format!("the restore of {} has failed", self.source);
@@ -158,6 +166,8 @@ impl RecoverJob {
     fn first_stage(&self) -> RecoverStage {
         if self.reads_backups() {
             RecoverStage::Restore
+        } else if self.disks.iter().any(RecoverDisk::lacks_fork_point) {
+            RecoverStage::Fork
         } else if self.has_views() && !self.guarded.is_empty() {
             RecoverStage::Save
         } else {
@@ -279,7 +289,7 @@ impl JobType for RecoverJob {
             RecoverStage::Restore => "reading the backup",
             RecoverStage::Verify => "verifying the copies",
             RecoverStage::Save | RecoverStage::RollBack => "taking a safety snapshot",
-            RecoverStage::Switch | RecoverStage::Ready => "putting the disks in place",
+            RecoverStage::Fork | RecoverStage::Switch | RecoverStage::Ready => "putting the disks in place",
             RecoverStage::Finish => "updating the guest in Proxmox VE",
             RecoverStage::Abort | RecoverStage::Fail => "unlocking the guest in Proxmox VE",
         }

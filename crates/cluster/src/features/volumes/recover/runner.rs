@@ -9,7 +9,9 @@ use crate::core::calls::ids::ProposalKey;
 use crate::core::placement::plan::Plan;
 use crate::features::volumes::clone::plan_rollback;
 use crate::registry::Context;
-use crate::stored::{Phase, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, VolumeCreate};
+use crate::stored::{
+    Phase, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, SnapshotState, VolumeCreate,
+};
 use errors::{ErrorCode, Failure, exit};
 use proto::text::drive_id;
 use proto::{BranchId, JobId, RequestId, Span, Time};
@@ -128,7 +130,9 @@ impl Run {
                 Ok(if has_ended { Next::Step } else { Next::Wait })
             }
             RecoverStage::Verify => self.verify(cx),
-            RecoverStage::Save | RecoverStage::Switch | RecoverStage::RollBack => self.prepare_change(cx),
+            RecoverStage::Fork | RecoverStage::Save | RecoverStage::Switch | RecoverStage::RollBack => {
+                self.prepare_change(cx)
+            }
             RecoverStage::Ready => {
                 let mut volumes =
                     self.work.disks.iter().filter_map(|disk| cx.state.volumes().get(&disk.volume?));
@@ -179,6 +183,12 @@ impl Run {
             state.branches()[&branch].sealing.is_some() || cx.core.is_recording(state, branch)
         };
         if self.work.has_views() && self.work.guarded.iter().any(|guarded| is_sealing(guarded.branch)) {
+            return Ok(Next::Wait);
+        }
+        let mut views = self.work.disks.iter().filter_map(|disk| disk.view);
+        if views.any(|view| {
+            state.snapshots().get(&view.key()).is_some_and(|row| row.state() == SnapshotState::Sealing)
+        }) {
             return Ok(Next::Wait);
         }
         let planned = match self.progress.stage() {

@@ -151,11 +151,14 @@ impl Draft<'_> {
             if is_configured && disk.slot.is_empty() {
                 self.notes
                     .push(format!("Disk {} was left out, because the configuration lacks it", disk.name));
-            } else if disk.view.is_some() && disk.volume.is_some_and(|id| state.volumes().contains_key(&id)) {
+            } else if let Some(volume) = disk.volume {
                 disk.set_route(DiskRoute::Clone);
-            } else if disk.volume.is_some() {
-                self.notes
-                    .push(format!("Volume {} has moved to the new guest, with its snapshots", disk.source));
+                if state.trash().contains_key(&volume) {
+                    self.notes.push(format!(
+                        "Volume {} stays in the trash until its copy is deleted or flattened",
+                        disk.source
+                    ));
+                }
             }
             disk.name = match self.point.disks.len() {
                 _ if is_configured => String::new(),

@@ -1,17 +1,18 @@
 //! Applies the steps of a restore, and ends its job.
 
-use super::subject::proxmox_labels;
+use super::subject::{is_replaced, proxmox_labels};
 use super::{pending, swap};
 use crate::core::branches::seal::commands::SnapshotOwner;
 use crate::core::calls::call::{Result, invalid};
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::placement::plan::Plan;
 use crate::features::backups::recovery::{cancel_task, queue_task, release_restored};
+use crate::features::volumes::clone::commands::hidden_name;
 use crate::features::volumes::clone::safety_name;
 use crate::state::MetaState;
 use crate::stored::{
     DiskRoute, GuardedVolume, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, Rewind, RewindItem,
-    SnapshotItem, VolumeCreate,
+    SnapshotItem, ViewId, VolumeCreate,
 };
 use errors::{ErrorCode, Failure};
 use proto::compat::FeatureLevel;
@@ -97,6 +98,7 @@ impl Restore {
                     self.progress.set_stage(RecoverStage::Switch);
                 }
             }
+            RecoverStage::Fork => self.fork(state)?,
             RecoverStage::Save => self.save(state)?,
             RecoverStage::Switch => self.switch(state, &step.clones)?,
             RecoverStage::RollBack => self.roll_back(state, &step.plans)?,
@@ -251,6 +253,28 @@ impl Restore {
         if self.work.disks.iter().all(|disk| disk.task.is_none()) {
             self.progress.set_stage(RecoverStage::Verify);
         }
+        Ok(())
+    }
+
+    /// Takes the hidden snapshots that the clones consume. If the job fails, the leader drops them as unused.
+    fn fork(&mut self, state: &mut MetaState) -> Result<()> {
+        self.work.check(state)?;
+        let mut disks = self.work.disks.clone();
+        let mut items = Vec::new();
+        for disk in disks.iter_mut().filter(|disk| disk.lacks_fork_point()) {
+            let kept = disk.volume.filter(|id| state.trash().contains_key(id) || is_replaced(state, *id));
+            let Some((volume, branch)) = kept.and_then(|id| Some((id, state.any_volume(id)?.branch))) else {
+                return Err(self
+                    .work
+                    .outdated(format!("volume {} has left the trash meanwhile", disk.source)));
+            };
+            let id = SnapshotId(self.work.safety_id.0 ^ u128::from(volume.0));
+            disk.view = Some(ViewId { branch, generation: state.branches()[&branch].generation });
+            items.push(SnapshotItem { volume, branch, name: hidden_name(id.0), id });
+        }
+        state.begin_seal(self.at, &items, &BTreeMap::new(), 0, SnapshotOwner::ForkPoint)?;
+        self.work.disks = disks;
+        self.progress.set_stage(RecoverStage::Switch);
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use super::subject::{identity, last_guest, slot_of};
 use crate::core::calls::call::Result;
 use crate::core::commands::op::Apply;
 use crate::features::backups::recovery::{hand_over, release_restored};
-use crate::features::volumes::clone::commands::sealed_point;
+use crate::features::volumes::clone::commands::{Sources, sealed_point};
 use crate::features::volumes::clone::plan_like;
 use crate::features::{access, plans, projects, snapshots};
 use crate::registry::Context;
@@ -55,16 +55,17 @@ pub(super) fn plan_clones(cx: &Context, disks: &[RecoverDisk]) -> Result<Vec<Vol
     let disks = Vec::from_iter(disks.iter().filter(|disk| disk.route() == DiskRoute::Clone));
     let mut clones = Vec::new();
     for disk in &disks {
-        let Some(parent) = disk.view else { continue };
-        let snapshot = sealed_point(state, parent.key())?;
         let name = if disk.name.is_empty() { &disk.source } else { &disk.name };
         let config = Config { key: disk.key.clone(), ..Config::default() };
-        let resolved = match projects::resolve_new(state, name, &config, None, Some(snapshot.volume)) {
+        let resolved = match projects::resolve_new(state, name, &config, None, disk.volume) {
             Err(AdminRefusal::Keys(KeyRefusal::KeyNeeded)) => {
                 return Err(KeyRefusal::KeysNeeded { count: disks.len() }.into());
             }
             resolved => resolved?,
         };
+        // Until its fork point exists, a disk needs only its key.
+        let Some(parent) = disk.view else { continue };
+        let snapshot = sealed_point(state, parent.key(), Sources::LiveOrTrashed)?;
         let geometry = Geometry { size: snapshot.size, ..state.branches()[&parent.branch].geometry };
         let destination = state.new_destination(name, &resolved.placement, &resolved.entry.local);
         let plan = plan_like(cx, parent.branch, resolved.class, geometry, None, &destination)?;
@@ -83,11 +84,12 @@ fn create_all(state: &mut MetaState, at: u64, clones: &[VolumeCreate]) -> Result
         if earlier.iter().any(|other| other.create.name == create.name) {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: create.name.clone() });
         }
-        let new = projects::NewVolume { create, pool: create.check(state)?.placement.pool };
+        let new =
+            projects::NewVolume { create, pool: create.check(state, Sources::LiveOrTrashed)?.placement.pool };
         projects::check_joint_demand(state, &new, &earlier)?;
         earlier.push(new);
     }
-    clones.iter().try_for_each(|create| create.apply(state, at).map(drop))
+    clones.iter().try_for_each(|create| create.create(state, at, Sources::LiveOrTrashed).map(drop))
 }
 
 /// Gives a volume another name, and takes it out of the trash.

@@ -1,8 +1,8 @@
 //! The trash, from which deleted volumes can be restored with their snapshots and policies.
 //!
-//! A volume in the trash gives up its name, which another volume may take. It cannot be attached or cloned,
-//! and its snapshots cannot be opened. Existing clones keep reading from it, and its replicas are healed as
-//! usual.
+//! A volume in the trash gives up its name, which another volume may take. It cannot be attached, its snapshots
+//! cannot be opened, and only the restore of a guest can clone it. Clones keep reading from it, and its replicas are
+//! healed as usual.
 //!
 //! The leader purges the volume when its retention expires (`features/volumes/trash/mod.rs`), and an administrator can
 //! do so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.

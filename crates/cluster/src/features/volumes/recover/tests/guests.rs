@@ -193,8 +193,10 @@ fn a_deleted_guest_leaves_the_trash_as_a_whole() {
     }
     fleet.caller = None;
     let trash = fleet.read(rpc::ListTrash);
-    assert!(fleet.code(request("lab/db", "trash", "small/db")).is_err(), "only the first disk fits");
+    fleet.define(Owner::Project, "lab", "quota=8MiB").unwrap();
+    assert!(fleet.code(request("lab/db", "trash", "")).is_err(), "only the first disk fits");
     assert_eq!(fleet.read(rpc::ListTrash), trash);
+    fleet.define(Owner::Project, "lab", "quota=16MiB").unwrap();
     assert_eq!(restore(&mut fleet, "trash", "").previous, None);
     assert_eq!(ids(&fleet), old);
 }
@@ -208,4 +210,30 @@ fn an_erased_guest_returns_from_its_backup_and_keeps_its_timeline() {
     assert_eq!(restore(&mut fleet, "b0", "").previous, None);
     assert_eq!(fleet.show(DISKS[1]).labels["guest"], "db");
     assert!(restore(&mut fleet, "b0", "").previous.is_some());
+}
+
+#[test]
+fn a_copy_leaves_deleted_and_replaced_volumes_as_they_are() {
+    for point in ["trash", "@s", "before:j1"] {
+        let mut fleet = guest();
+        let old = ids(&fleet);
+        let branches = DISKS.map(|disk| branch_of(&fleet, disk));
+        let kept = if point == "before:j1" {
+            restore(&mut fleet, "b0", "");
+            point
+        } else {
+            for disk in DISKS {
+                fleet.code(delete_request(disk, false, true)).unwrap();
+            }
+            "trash"
+        };
+        restore(&mut fleet, point, "lab/tmp");
+        assert!(old.iter().all(|id| fleet.state.clones_of_volume(*id).len() == 1), "{point}");
+        assert!(fleet.state.snapshots().values().all(|snapshot| !snapshot.is_fork_point()));
+        for copy in ["lab/tmp-disk-0", "lab/tmp-disk-1"] {
+            fleet.code(delete_request(copy, true, false)).unwrap();
+        }
+        restore(&mut fleet, kept, "");
+        assert_eq!(DISKS.map(|disk| branch_of(&fleet, disk)), branches, "{point}");
+    }
 }

@@ -198,8 +198,10 @@ fn a_deleted_vm_whose_id_was_reused_returns_only_as_a_copy() {
     take_step(&mut fleet, job, GuestStep::Prepare, done(101));
     take_step(&mut fleet, job, GuestStep::Finish, done(101));
     finish(&mut fleet, job);
-    assert_eq!(id_of(&fleet, "vm-101-disk-1"), old[1]);
-    assert_eq!(fleet.show("vm-101-disk-1").parent.unwrap().to_string(), "vm-101-disk-1@s");
+    assert!(old.iter().all(|id| fleet.state.trash().contains_key(id)));
+    let parent = fleet.state.levels_below(branch_of(&fleet, "vm-101-disk-1"))[0];
+    let snapshot = &fleet.state.snapshots()[&(parent.branch, parent.generation)];
+    assert_eq!((snapshot.volume, snapshot.name.as_str()), (old[1], "s"));
 }
 
 #[test]
