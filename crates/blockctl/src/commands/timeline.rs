@@ -20,8 +20,9 @@ impl Timeline {
             let listed = control.call(v1::ListRequest::default(), Rpc::list_guests).await?;
             return Ok(Output::new("timeline.guests/1", json::of(&listed), guests_text(&listed.guests)));
         };
-        let timeline = control.call(v1::ShowTimelineRequest { name }, Rpc::show_timeline).await?;
-        Ok(Output::new("timeline.points/1", json::of(&timeline), points_text(&timeline)))
+        let timeline =
+            control.call(v1::ShowTimelineRequest { name: name.clone() }, Rpc::show_timeline).await?;
+        Ok(Output::new("timeline.points/1", json::of(&timeline), points_text(&name, &timeline)))
     }
 }
 
@@ -62,9 +63,8 @@ fn point_row(point: &v1::TimelinePoint) -> [String; 5] {
     [point.id.clone(), point.kind().to_string(), taken, point.disks.len().to_string(), list(&notes)]
 }
 
-fn points_text(timeline: &v1::GuestTimeline) -> String {
+fn points_text(name: &str, timeline: &v1::GuestTimeline) -> String {
     let guest = timeline.guest.clone().unwrap_or_default();
-    let name = &guest.name;
     let plan = text_if(!guest.plan.is_empty(), format!(", plan {}", guest.plan));
     let mut lines = vec![format!("{name}: {}{plan}", guest.state())];
     if !guest.unprotected_disks.is_empty() {

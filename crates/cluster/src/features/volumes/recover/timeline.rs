@@ -17,6 +17,7 @@ use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use proto::text::{abbreviate, count, format_date, format_minute, parse_date, text_if};
 use schedule::calendar::MINUTE;
+use schema::guests::is_temporary;
 use schema::rows::Catalog;
 use schema::v1::{self, GuestKind, GuestState, PointKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,8 +41,7 @@ pub(super) fn show(view: &View, call: &Call, request: v1::ShowTimelineRequest) -
         }
     };
     if subject.is_disk {
-        guest.name.clone_from(&subject.name);
-        guest.set_kind(GuestKind::Volume);
+        // The name stays that of the whole guest, to which a client can then refer.
         guest.disks.retain(|disk| disk.volume == subject.name);
     }
 
@@ -266,7 +266,7 @@ pub(crate) fn absent_guests(view: &View, call: &Call) -> Vec<v1::GuestSummary> {
     for key in state.volumes().keys().filter_map(|volume| plans::guest_of(state, *volume)) {
         all.remove(&key.name);
     }
-    all.retain(|name, _| state.volume_named(name).is_none() && call.sees(state, name));
+    all.retain(|name, _| !is_temporary(name) && state.volume_named(name).is_none() && call.sees(state, name));
     all.into_values().collect()
 }
 

@@ -252,3 +252,14 @@ fn no_disk_of_a_template_or_a_hibernated_vm_is_restored_in_place() {
         finish(&mut fleet, job);
     }
 }
+
+#[test]
+fn neither_one_disk_nor_a_deleted_temporary_volume_is_shown_as_a_guest() {
+    let mut fleet = vm();
+    let timeline = fleet.call(rpc::ShowTimeline, v1::ShowTimelineRequest { name: DISKS[0].into() }).unwrap();
+    assert_eq!(timeline.guest.unwrap().name, "vm-100");
+    fleet.create_with("vm-100-cloudinit", 8, "").unwrap();
+    fleet.code(delete_request("vm-100-cloudinit", false, false)).unwrap();
+    let guests = fleet.read(rpc::ListGuests).guests;
+    assert_eq!(Vec::from_iter(guests.into_iter().map(|guest| guest.name)), ["other", "vm-100"]);
+}
