@@ -918,6 +918,9 @@ pub struct CachedResponse {
     /// Sequence number that determines the order of eviction.
     #[prost(uint64, required, tag = "1")]
     pub number: u64,
+    /// The project to which the caller was confined.
+    #[prost(string, optional, tag = "7")]
+    pub project: ::core::option::Option<::prost::alloc::string::String>,
     /// Unset for an administrator's command that has succeeded without a result.
     #[prost(oneof = "cached_response::Response", tags = "2, 3, 4, 5, 6")]
     pub response: ::core::option::Option<cached_response::Response>,

@@ -2,7 +2,10 @@
 //!
 //! The first response to each request ID is stored in the replicated state and returned for every duplicate.
 //! Refusals are cached too, because a refused request must not take effect when a delayed duplicate arrives.
-//! A client that wants a new attempt uses a new request ID. The oldest entries are evicted first.
+//! A client that wants a new attempt uses a new request ID.
+//!
+//! The project with the most entries loses its oldest one first. Otherwise a flood of its requests could make another
+//! caller's retry take effect twice. The callers outside all projects count as one.
 
 use crate::core::calls::scope::redact_refusal;
 use crate::core::commands::answer::{AdminResponse, Response};
@@ -62,14 +65,38 @@ impl MetaState {
             Response::Node(response) => Some(Cached::Node(response.clone())),
             Response::Internal(has_changed) => Some(Cached::Internal(*has_changed)),
         };
+        let project = command.caller.as_ref().and_then(|caller| caller.project.clone());
+        self.store_response(request, project, response);
+    }
+
+    fn store_response(&mut self, request: RequestId, project: Option<String>, response: Option<Cached>) {
         self.header.last_cached_response += 1;
         let number = self.header.last_cached_response;
-        self.responses.insert(request, CachedResponse { number, response });
-        self.index.responses.insert(number, request);
-        while self.index.responses.len() > CACHED_RESPONSES_MAX {
-            if let Some((_, old)) = self.index.responses.pop_first() {
-                self.responses.remove(&old);
-            }
+        self.index.responses.entry(project.clone()).or_default().insert(number, request);
+        self.responses.insert(request, CachedResponse { number, project, response });
+        if self.responses.len() > CACHED_RESPONSES_MAX
+            && let Some(longest) = self.index.responses.values_mut().max_by_key(|requests| requests.len())
+            && let Some((_, old)) = longest.pop_first()
+        {
+            self.responses.remove(&old);
+            self.index.responses.retain(|_, requests| !requests.is_empty());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_project_evicts_only_its_own_responses() {
+        let mut state = MetaState::new();
+        state.store_response(RequestId(0), None, None);
+        state.store_response(RequestId(1), Some("prod".into()), None);
+        for id in 2..=CACHED_RESPONSES_MAX {
+            state.store_response(RequestId(id as u128), Some("ci".into()), None);
+        }
+        let cached = [0, 1, 2, 3].map(|id| state.cached_response(RequestId(id)).is_some());
+        assert_eq!(cached, [true, true, false, true]);
     }
 }

@@ -35,8 +35,8 @@ pub struct Index {
     /// The volumes that are not in the trash, by name.
     pub volume_names: BTreeMap<String, VolumeId>,
     pub(crate) node_names: BTreeMap<String, NodeId>,
-    /// The request IDs of cached responses, in order of arrival.
-    pub(crate) responses: BTreeMap<u64, RequestId>,
+    /// The request IDs of cached responses, by the caller's project and in order of arrival. No inner map is empty.
+    pub(crate) responses: BTreeMap<Option<String>, BTreeMap<u64, RequestId>>,
     /// Replica counts by drive and branch, including replicas whose records do not exist yet.
     pub uses: BTreeMap<DriveId, BTreeMap<BranchId, u32>>,
     /// Replica counts by drive.

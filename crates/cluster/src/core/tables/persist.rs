@@ -118,9 +118,11 @@ impl MetaState {
         let mut derived = Index {
             volume_names: self.volumes.iter().map(|(v, r)| (r.name.clone(), *v)).collect(),
             node_names: self.nodes.iter().map(|(n, r)| (r.name.clone(), *n)).collect(),
-            responses: self.responses.iter().map(|(r, k)| (k.number, *r)).collect(),
             ..Index::default()
         };
+        for (request, row) in &self.responses {
+            derived.responses.entry(row.project.clone()).or_default().insert(row.number, *request);
+        }
         for (id, row) in &self.branches {
             let chunks = self.chunks.get(id).ok_or(LoadError::Inconsistent("a branch has no chunks"))?;
             if chunks.count() < row.geometry.chunks() || self.any_volume(row.volume).is_none() {
