@@ -18,7 +18,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::server::Connected;
@@ -89,7 +89,7 @@ impl Listener {
         // Without this option, the kernel delays the last packet of a response by 40 ms.
         let _ = tcp.set_nodelay(true);
         let probation = Some(Probation::begin(&self.anonymous, peer.ip(), DEADLINE, BYTES_MAX));
-        Connection { tcp, probation, leased: self.leased.clone() }
+        Connection { tcp, probation, leased: self.leased.clone(), permit: None }
     }
 }
 
@@ -152,6 +152,7 @@ pub struct Connection {
     tcp: TcpStream,
     probation: Option<Probation>,
     leased: SharedPool,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Connection {
@@ -166,6 +167,14 @@ impl Connection {
     /// Lifts all limits, because the client is a member of the cluster.
     pub fn end_probation(&mut self) {
         self.probation = None;
+    }
+
+    /// Lifts all limits if `allowance` has a permit, which the connection then holds until it is closed.
+    pub fn end_probation_within(&mut self, allowance: Arc<Semaphore>) {
+        self.permit = allowance.try_acquire_owned().ok();
+        if self.permit.is_some() {
+            self.end_probation();
+        }
     }
 
     /// Makes `runtime` wait for the socket, instead of the runtime that has accepted it.
@@ -248,6 +257,20 @@ mod tests {
 
     async fn is_open(connection: &mut Connection) -> bool {
         connection.write_all(b"x").await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn a_connection_beyond_its_allowance_stays_on_probation() {
+        let mut listener = Listener::new(TcpListener::bind("127.0.0.1:0").await.unwrap()).with_limit(1);
+        let allowance = Arc::new(Semaphore::new(1));
+        let (_client, mut first) = connect(&mut listener).await;
+        first.end_probation_within(allowance.clone());
+        let (_client, mut second) = connect(&mut listener).await;
+        second.end_probation_within(allowance.clone());
+        let _third = connect(&mut listener).await;
+        assert_eq!([is_open(&mut first).await, is_open(&mut second).await], [true, false]);
+        drop(first);
+        assert_eq!(allowance.available_permits(), 1);
     }
 
     #[tokio::test]

@@ -10,6 +10,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// The number of event streams that one project may have open.
 pub const STREAMS_MAX: usize = 64;
+/// The number of connections that the certificates of one project may have to one metad.
+const CONNECTIONS_MAX: usize = 512;
 /// A project may use one part in this many of a thread's time.
 const TIME_DIVISOR: u32 = 10;
 /// The charge for the work of a request that is not measured, such as its transport and its Raft messages.
@@ -34,6 +36,8 @@ impl Shares {
 pub struct Share {
     /// Each event stream holds one permit.
     pub streams: Arc<Semaphore>,
+    /// Each connection with a user's certificate holds one permit.
+    pub connections: Arc<Semaphore>,
     /// Each call that needs a thread of its own holds the only permit.
     pub operations: Arc<Semaphore>,
     /// The time at which the work so far is within the share.
@@ -46,6 +50,7 @@ impl Share {
     fn new() -> Share {
         Share {
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             operations: Arc::new(Semaphore::new(1)),
             settled_at: Mutex::new(Instant::now()),
             queue: tokio::sync::Mutex::default(),

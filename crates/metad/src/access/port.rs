@@ -19,6 +19,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
 const KEEPALIVE: Duration = Duration::from_secs(5);
+/// The open requests on one connection of a project. They use memory while they wait for its share.
+const PROJECT_REQUESTS_MAX: u32 = 256;
 
 type Queue = mpsc::Sender<io::Result<Stream<Connection, PeerInfo>>>;
 
@@ -57,7 +59,7 @@ pub async fn serve(
     let lasting =
         Server::builder().http2_keepalive_interval(Some(KEEPALIVE)).http2_keepalive_timeout(Some(KEEPALIVE));
     let for_members = server(lasting.clone());
-    let for_projects = server(lasting);
+    let for_projects = server(lasting.max_concurrent_streams(PROJECT_REQUESTS_MAX));
     let for_others = server(Server::builder().max_concurrent_streams(4));
     let (members, of_members) = mpsc::channel(1);
     let (projects, of_projects) = mpsc::channel(1);
@@ -107,13 +109,14 @@ impl Sorter {
         });
         let connection = stream.get_mut().0;
         let address = connection.tcp().peer_addr().ok().map(|address| address.ip());
-        let queue = match peer.as_deref().filter(|peer| self.gate.is_member(peer)) {
+        let member = peer.as_deref().filter(|peer| self.gate.is_member(peer));
+        let queue = match member.map(|peer| self.gate.project_of(peer)) {
             None => &self.others,
-            Some(peer) if self.gate.is_confined(peer) => {
-                connection.end_probation();
+            Some(Some(project)) => {
+                connection.end_probation_within(self.gate.driver.shares.of(&project).connections.clone());
                 &self.projects
             }
-            Some(_) => {
+            Some(None) => {
                 connection.end_probation();
                 connection.move_to(&self.raft_runtime)?;
                 &self.members

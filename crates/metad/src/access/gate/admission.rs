@@ -73,9 +73,9 @@ impl Gate {
         }
     }
 
-    /// Returns whether the client is confined to a project.
-    pub fn is_confined(&self, peer: &Peer) -> bool {
-        principal_of(&peer.subject, &self.driver.roster()).is_some_and(|user| user.project().is_some())
+    /// Returns the project to which the client is confined.
+    pub fn project_of(&self, peer: &Peer) -> Option<String> {
+        principal_of(&peer.subject, &self.driver.roster())?.project().map(String::from)
     }
 
     /// Replaces the anonymous caller in `origin` by the holder of the certificate, or by the account for which another
