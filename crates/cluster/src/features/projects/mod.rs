@@ -31,7 +31,9 @@ pub(crate) use commands::{
     end_unintended_expiry,
 };
 pub use media::volumes_on_slow_media;
-pub(crate) use old_data::{check_old_data, keeps_too_much, project_of_volume, surplus, with_quota};
+pub(crate) use old_data::{
+    check_old_data, keeps_too_much, project_of_volume, quota as quota_of, surplus, with_quota,
+};
 pub(crate) use privileges::{changes_limits, default_class};
 pub(crate) use quota::{
     NewVolume, check_arrival, check_growth, check_joint_demand, check_rename, check_snapshot_limit,

@@ -57,7 +57,8 @@ pub(crate) fn with_quota(state: &MetaState) -> impl Iterator<Item = &str> {
         .filter(move |name| quota(state, name).is_some())
 }
 
-fn quota(state: &MetaState, name: &str) -> Option<u64> {
+/// Returns the quota of a project in bytes.
+pub(crate) fn quota(state: &MetaState, name: &str) -> Option<u64> {
     project(state, name)?.properties.get(&Property::Quota)?.number()
 }
 

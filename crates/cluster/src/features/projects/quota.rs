@@ -10,6 +10,7 @@ use crate::core::commands::validate::check_volume_name;
 use crate::features::snapshots;
 use crate::state::MetaState;
 use crate::stored::VolumeCreate;
+use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use proto::names::project_of;
 use schema::catalog::{CatalogRefusal, Layers};
@@ -17,6 +18,9 @@ use schema::properties::Property;
 use schema::refusal::AdminRefusal;
 use schema::rows::Owner;
 use schema::v1::HoldKind;
+
+/// A project with a quota may have this many volumes, and one more for each GiB of it.
+const VOLUMES_GRANTED: u64 = 1000;
 
 /// A volume as a command would leave it.
 pub(super) struct Demand<'a> {
@@ -131,6 +135,9 @@ fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume])
                 CatalogRefusal::QuotaExceeded { name: name.into(), size, project, others, quota }.into()
             );
         }
+        if demand.volume.is_none() {
+            check_count(state, &project, quota, earlier.len())?;
+        }
     }
     if demand.volume.is_none() {
         check_old_data(state, project_of(name))?;
@@ -161,6 +168,20 @@ fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume])
     Ok(())
 }
 
+/// Bounds the metadata of a project, which the sizes of tiny or deleted volumes would not.
+fn check_count(state: &MetaState, project: &str, quota: u64, earlier: usize) -> Result<(), AdminRefusal> {
+    let trashed = state.trash().values().filter(|row| project_of(&row.volume.name) == Some(project));
+    let count = (volumes_of_project(state, project).count() + trashed.count() + earlier) as u64;
+    let max = VOLUMES_GRANTED + (quota >> 30);
+    if count < max {
+        return Ok(());
+    }
+    Err(Failure::new(ErrorCode::PROJECT_QUOTA, format!("Project {project} has too many volumes"))
+        .cause(format!("its quota allows {max}, including those in the trash"))
+        .fix("purge the trash, erase volumes, or raise the quota")
+        .into())
+}
+
 /// Checks the limit of the volume's class or project for one more manual snapshot.
 pub(crate) fn check_snapshot_limit(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
     check_old_data(state, project_of_volume(state, volume))?;
@@ -172,4 +193,27 @@ pub(crate) fn check_snapshot_limit(state: &MetaState, volume: VolumeId) -> Resul
         return Ok(());
     }
     Err(CatalogRefusal::TooManySnapshots { name: state.live_name(volume)?, needs, limit, source }.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::fleet::Fleet;
+    use crate::testing::requests::delete_request;
+
+    #[test]
+    fn a_quota_bounds_the_number_of_live_and_deleted_volumes() {
+        let mut fleet = Fleet::new(3);
+        fleet.define(Owner::Project, "lab", "quota=2GiB").unwrap();
+        for name in ["other", "lab/live", "lab/deleted"] {
+            fleet.ready(name, 1);
+        }
+        fleet.code(delete_request("lab/deleted", false, false)).unwrap();
+        let create = VolumeCreate { name: "lab/new".into(), ..Default::default() };
+        let new = || NewVolume { create: &create, pool: String::new() };
+        let earlier = Vec::from_iter(std::iter::repeat_with(new).take(1000));
+        check_joint_demand(&fleet.state, &earlier[0], &earlier[1..]).unwrap();
+        let refusal = check_joint_demand(&fleet.state, &earlier[0], &earlier).unwrap_err();
+        assert!(refusal.failure().message.contains("too many volumes"));
+    }
 }

@@ -353,3 +353,21 @@ fn a_change_that_awaits_its_turn_is_sent_to_the_next_leader() {
     let retry = fleet.begin(902, backup_request("v"));
     assert_eq!(jobs_of(&mut fleet, retry), Ok(vec![1]));
 }
+
+#[test]
+fn the_manual_backups_of_a_project_cannot_fill_a_repository() {
+    let mut fleet = fleet();
+    fleet.define(schema::rows::Owner::Project, "ci", "quota=8MiB").unwrap();
+    fleet.ready("ci/v", 8);
+    let entry =
+        |policy: &str| CatalogEntry { policy: policy.into(), uploaded_bytes: 8 << 20, ..Default::default() };
+    let backups = vec![entry(""), entry("p.r")];
+    let catalog =
+        schema::rows::Catalog { repository: "r".into(), volume: "ci/erased".into(), backups, omitted: 0 };
+    fleet.code(row_request(&volume_record_name("r", "ci/erased"), &catalog)).unwrap();
+    fleet.caller = Some(user(Role::Operator, Some("ci")));
+    fleet.code(backup_request("ci/v")).unwrap();
+    assert_eq!(fleet.code(backup_request("ci/v")), Err(ErrorCode::PROJECT_QUOTA));
+    fleet.caller = None;
+    fleet.code(backup_request("ci/v")).unwrap();
+}

@@ -6,7 +6,7 @@ use crate::features::rewind::are_one_instant;
 use crate::stored::PolicyRun;
 use crate::testing::fleet::Fleet;
 use crate::testing::plans::{backup_plan, empty_plan, plan_request, rewind_plan, snapshot_plan};
-use crate::testing::requests::{quota_request, rename_request, row_request, snapshot_name};
+use crate::testing::requests::{delete_request, quota_request, rename_request, row_request, snapshot_name};
 use errors::ErrorCode;
 use proto::VolumeId;
 use schedule::calendar::{DAY, HOUR};
@@ -225,4 +225,25 @@ fn no_plan_uses_a_repository_from_a_kit_before_it_is_taken_over() {
     assert!(fleet.read(rpc::ListPlans).suggested.unwrap().backups.is_empty());
     let request = plan_request(backup_plan("p", "cluster", "daily", 3));
     assert_eq!(fleet.code(request), Err(ErrorCode::REPOSITORY_NOT_TAKEN_OVER));
+}
+
+#[test]
+fn a_project_beyond_its_quota_cannot_collect_the_snapshots_of_former_plans() {
+    let mut fleet = site(&[]);
+    fleet.set("trash_gives_way", "off");
+    fleet.define(Owner::Project, "ci", "quota=24MiB").unwrap();
+    fleet.ready("ci/v", 8);
+    for name in ["ci/a", "ci/b"] {
+        fleet.ready(name, 16);
+        fleet.code(delete_request(name, false, false)).unwrap();
+    }
+    let volume = VolumeId(fleet.show("ci/v").id);
+    for (plan, minute) in [("old", 2), ("new", 4)] {
+        fleet.set_plan(snapshot_plan(plan, "cluster", "* * * * *", 1));
+        run_to(&mut fleet, minute);
+        assert_eq!(fleet.state.snapshots_of(volume).count(), 1, "{plan}");
+    }
+    fleet.define(Owner::Project, "ci", "quota=1GiB").unwrap();
+    run_to(&mut fleet, 6);
+    assert_eq!(fleet.state.snapshots_of(volume).count(), 2);
 }

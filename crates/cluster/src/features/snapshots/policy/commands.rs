@@ -82,6 +82,16 @@ pub(crate) fn check_room(
     Ok(())
 }
 
+/// Fails if the volume keeps scheduled snapshots beyond their retention while its project has too much old data. Its
+/// members could otherwise collect them without a bound, by protecting them or by changing the class back and forth.
+pub(super) fn check_leftovers(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    let stays = |s: &Snapshot| is_manual(state, s) || s.protect_until_uptime_ms > state.uptime_ms();
+    if state.snapshots_of(volume).any(|(_, s)| s.policy.is_some() && stays(s)) {
+        projects::check_old_data(state, projects::project_of_volume(state, volume))?;
+    }
+    Ok(())
+}
+
 impl Apply for QuotaSet {
     type Output = Decision;
 

@@ -14,7 +14,7 @@ use crate::features::plans;
 use crate::registry::{Context, View};
 use crate::state::MetaState;
 use crate::stored::{Phase, PolicyRun, SnapshotItem, TakeSnapshots};
-use commands::{check_room, policy_row, scheduled_snapshot_name};
+use commands::{check_leftovers, check_room, policy_row, scheduled_snapshot_name};
 use errors::health_codes;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, ScheduleId, SnapshotId, Span, VolumeId};
@@ -157,6 +157,7 @@ fn run_items(
             return Err(format!("{}: {reason}", row.name));
         }
         check_room(state, volume, schedule).map_err(|refusal| refusal.failure().summary())?;
+        check_leftovers(state, volume).map_err(|refusal| refusal.failure().summary())?;
         let id = run_id(state, volume, policy, slot_ms, state.branches()[&row.branch].generation.0);
         items.push(SnapshotItem { volume, branch: row.branch, name: name.clone(), id: SnapshotId(id) });
     }
