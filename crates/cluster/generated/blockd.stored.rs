@@ -979,7 +979,7 @@ impl ::prost::Name for CachedAttach {
 /// The extent of the audit log and the hash of its last record.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct AuditHead {
-    /// The number of old records that have been dropped.
+    /// The number of records before the oldest that is retained.
     #[prost(uint64, required, tag = "1")]
     pub dropped: u64,
     /// The number of records that were ever appended, which is also the number of the last one.

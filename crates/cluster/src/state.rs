@@ -140,6 +140,7 @@ impl MetaState {
         let cached = command.request.and_then(|r| self.cached_response(r));
         let response = cached.unwrap_or_else(|| {
             let last_event = self.header.last_event;
+            let project = self.project_behind(command).unwrap_or_default();
             let basis = self.recovery_basis();
             let was_dropping = !self.found_drops.is_empty();
             let response = match self.check_hold(command) {
@@ -153,9 +154,10 @@ impl MetaState {
                 self.work_on_backlog(command.at_ms);
             }
             self.announce(Fact::CommandEnded { at: command.at_ms });
-            self.audit_command(command, &response, last_event);
+            self.audit_command(command, &response, last_event, &project);
             self.grant_to_creator(command, &response);
-            self.attribute_events(command, &response, last_event);
+            self.attribute_events(command, &response, last_event, &project);
+            self.trim_events();
             self.cache_response(command, &response);
             response
         });

@@ -146,7 +146,7 @@ impl Driver {
         send(&self.calls, move |task| {
             let token = task.token();
             if let (Some(mut caller), MetaRequest::Attach { volume, force, .. }) = (caller, &request) {
-                caller.entry.action = "AttachVolume".into();
+                caller.entry.action = schema::audit::ATTACH.into();
                 caller.entry.object = task.state.name_of(volume).unwrap_or_default();
                 caller.entry.detail = if *force { "force".into() } else { String::new() };
                 task.service.set_caller(token, caller);

@@ -338,7 +338,7 @@ error_codes! {
     /// See `docs/guides/users.md#the-audit-log`.
     AUDIT_LOG_DAMAGED = 2760, FAILURE, "Audit log fails verification"
 
-    /// The cluster retains only its newest 50,000 audit records, so it cannot confirm an older one. Verify an old file
+    /// The cluster retains only its newest audit records, so it cannot confirm an older one. Verify an old file
     /// with `--head`, or together with the files that continue it.
     AUDIT_RECORD_EXPIRED = 2761, PRECONDITION, "Audit record is no longer retained"
 

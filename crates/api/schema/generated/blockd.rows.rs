@@ -187,6 +187,9 @@ pub struct NewEvent {
     pub severity: i32,
     #[prost(string, required, tag = "3")]
     pub text: ::prost::alloc::string::String,
+    /// The project against whose share of the log it counts, unless its command has a caller.
+    #[prost(string, optional, tag = "4")]
+    pub project: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for NewEvent {
     const NAME: &'static str = "NewEvent";

@@ -8699,9 +8699,12 @@ pub struct AuditRecord {
     /// The hash of the preceding record, 32 bytes.
     #[prost(bytes = "vec", tag = "9")]
     pub previous: ::prost::alloc::vec::Vec<u8>,
-    /// The SHA-256 digest of the other fields, 32 bytes.
+    /// The SHA-256 digest of the preceding fields, 32 bytes.
     #[prost(bytes = "vec", tag = "10")]
     pub hash: ::prost::alloc::vec::Vec<u8>,
+    /// The project against whose share of the log it counts. Exports omit it.
+    #[prost(string, tag = "11")]
+    pub project: ::prost::alloc::string::String,
 }
 impl ::prost::Name for AuditRecord {
     const NAME: &'static str = "AuditRecord";
@@ -10000,6 +10003,9 @@ pub struct Event {
     /// Who requested the change, such as `user/ann` or `root@node01`. Empty if the cluster acted by itself.
     #[prost(string, tag = "130")]
     pub caller: ::prost::alloc::string::String,
+    /// The project against whose share of the log it counts.
+    #[prost(string, tag = "670")]
+    pub project: ::prost::alloc::string::String,
 }
 impl ::prost::Name for Event {
     const NAME: &'static str = "Event";

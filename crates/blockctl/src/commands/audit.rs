@@ -208,7 +208,8 @@ impl Verify {
         let subject =
             self.file.as_ref().map_or("the cluster's audit log".into(), |path| path.display().to_string());
         let fail = |defect: Defect| damaged(&subject, defect);
-        let head = match (&self.file, self.head) {
+        let mut note = String::new();
+        let verifier = match (&self.file, self.head) {
             (None, noted) => {
                 let log = fetch(&context.control()?, ListAuditRequest::default()).await?;
                 let mut verifier = Verifier::default();
@@ -217,12 +218,14 @@ impl Verify {
                 if let Some(noted) = noted.filter(|noted| noted.length > 0) {
                     let defect = Defect::Truncated { last: log.head.length, expected: noted.length };
                     check_contains(&log, &noted, defect, &subject)?;
+                    note = coverage_note(&log, &noted);
                 }
-                log.head
+                verifier
             }
             (Some(path), Some(noted)) => {
                 let verifier = read(path, &subject)?;
-                verifier.finish(&noted).map(|()| verifier.head()).map_err(fail)?
+                verifier.finish(&noted).map_err(fail)?;
+                verifier
             }
             (Some(path), None) => {
                 let verifier = read(path, &subject)?;
@@ -243,16 +246,33 @@ impl Verify {
                         _ => fail(defect),
                     })?;
                 }
-                own
+                verifier
             }
         };
-        let records = head.length - head.dropped;
-        let json = json!({"records": records, "head": head.to_string()});
+        let head = verifier.head();
+        let records = verifier.records();
+        let json = json!({"records": records, "head": head.to_string(), "head_covers_all": note.is_empty()});
         Ok(Output::new(
             "audit.verify/1",
             json,
-            format!("Verified {} in {subject}\nHead: {head}", count(records, "record")),
+            format!("Verified {} in {subject}{note}\nHead: {head}", count(records, "record")),
         ))
+    }
+}
+
+/// Warns if the chain from an earlier head ends at a gap that the cluster has made since.
+fn coverage_note(log: &Log, noted: &Head) -> String {
+    let records = &log.records[..log.records.partition_point(|record| record.number <= noted.length)];
+    let mut verifier = Verifier::default();
+    let chain =
+        records.iter().try_for_each(|record| verifier.push(record)).and_then(|()| verifier.check_gaps());
+    match records.windows(2).rfind(|pair| pair[0].number + 1 != pair[1].number) {
+        Some(pair) if chain.is_err() => format!(
+            "\nThe given head proves nothing before record {}, because records were dropped there. For the older \
+             ones, verify the export that belongs to this head",
+            pair[1].number
+        ),
+        _ => String::new(),
     }
 }
 
@@ -281,5 +301,6 @@ fn read(path: &Path, subject: &str) -> Result<Verifier> {
         let checked = record.and_then(|record| verifier.push(&record).map_err(|defect| defect.to_string()));
         checked.map_err(|cause| damaged(subject, format!("line {number}: {cause}")))?;
     }
+    verifier.check_gaps().map_err(|defect| damaged(subject, defect))?;
     Ok(verifier)
 }

@@ -238,7 +238,8 @@ impl World {
     pub fn assert_last_event(&self, expected: EventKind) {
         let v1::Event { kind, severity, text, .. } =
             self.state.events().values().next_back().expect("there are events").clone();
-        assert_eq!(NewEvent { kind, severity, text }, NewEvent::from(expected));
+        let expected = NewEvent::from(expected);
+        assert_eq!((kind, severity, text), (expected.kind, expected.severity, expected.text));
     }
 
     /// Creates a ready, cleanly detached volume of 16 MiB chunks on `nodes`.

@@ -15,6 +15,7 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
 use api::v1::{self, AuditRecord};
+use cluster::core::commands::audit::TRIM_INTERVAL;
 use cluster::stored::AuditAppend;
 use schema::audit::Record;
 use schema::rpc;
@@ -71,30 +72,40 @@ pub fn register(routes: &mut Routes) {
 }
 
 /// The number of records that one read of the state examines.
-const LIST_BATCH: u64 = 1000;
+const LIST_BATCH: usize = 1000;
+/// How often a search starts again. A flood of new records must not keep it from ending.
+const RESTARTS_MAX: u32 = 5;
 
 async fn list(metad: ClusterRpc, filter: v1::ListAuditRequest) -> Result<v1::AuditLog, Status> {
     metad.leadership.confirm().await?;
     let after = filter.after.saturating_add(1);
     let limit = filter.limit.map_or(usize::MAX, |limit| limit as usize);
-    let head = metad.driver.read(|state| state.audit_head()).await?;
+    let mut head = metad.driver.read(|state| state.audit_head()).await?;
     let mut records = Vec::new();
     let mut newest = head.length;
+    let mut restarts = 0;
     // The driver serves no node during a read, so the log is searched in batches, from its end.
     while newest >= after && records.len() < limit {
-        let oldest = newest.saturating_sub(LIST_BATCH - 1).max(after);
         let missing = limit - records.len();
         let filter = filter.clone();
         let read = metad.driver.read(move |state| {
-            let log = state.audit_records();
-            let batch = log.range(oldest..=newest).rev().map(|(_, record)| record);
-            let wanted = batch.filter(|record| matches(&filter, record)).take(missing);
-            let next = log.range(..oldest).next_back().map_or(0, |(number, _)| *number);
-            (Vec::from_iter(wanted.cloned()), next)
+            let mut log = state.audit_records().range(after..=newest).rev();
+            let batch = log.by_ref().take(LIST_BATCH).map(|(_, record)| record);
+            let found =
+                Vec::from_iter(batch.filter(|record| matches(&filter, record)).take(missing).cloned());
+            (found, log.next().map_or(0, |(number, _)| *number), state.audit_head())
         });
-        let (found, next) = read.await?;
-        records.extend(found);
-        newest = next;
+        let (found, next, current) = read.await?;
+        if current.length / TRIM_INTERVAL == head.length / TRIM_INTERVAL || restarts == RESTARTS_MAX {
+            records.extend(found);
+            newest = next;
+        } else {
+            // Records may have been dropped meanwhile, and the result would fail a verification.
+            restarts += 1;
+            head = current;
+            records.clear();
+            newest = head.length;
+        }
     }
     records.reverse();
     let suppressed = metad.driver.recorder.pending().limiter.suppressed();

@@ -24,7 +24,9 @@ pub(crate) struct Pending {
 impl Pending {
     fn push(&mut self, entries: impl IntoIterator<Item = Entry>) {
         for entry in entries {
-            if self.queue.len() < QUEUE_MAX { self.queue.push_back(entry) } else { self.lost += 1 }
+            let own = self.queue.iter().filter(|queued| queued.caller == entry.caller).count();
+            // A caller gets only as much as it leaves free, so that its flood does not cost others their records.
+            if self.queue.len() + own < QUEUE_MAX { self.queue.push_back(entry) } else { self.lost += 1 }
         }
     }
 }

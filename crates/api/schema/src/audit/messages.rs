@@ -6,6 +6,8 @@ use std::net::IpAddr;
 
 /// The action with which a node reports that a remote client has opened a volume, or has tried to.
 pub const NBD_OPEN: &str = "NbdOpen";
+/// The action with which a node attaches a volume for a guest.
+pub const ATTACH: &str = "AttachVolume";
 /// The action of a request for a metrics page.
 pub const METRICS: &str = "GET /metrics";
 
@@ -50,8 +52,19 @@ impl From<&Record> for AuditRecord {
 /// A hash of the wrong length becomes zeros, which fail a verification.
 impl From<AuditRecord> for Record {
     fn from(record: AuditRecord) -> Record {
-        let AuditRecord { number, time_ms, caller, address, action, object, detail, result, previous, hash } =
-            record;
+        let AuditRecord {
+            number,
+            time_ms,
+            caller,
+            address,
+            action,
+            object,
+            detail,
+            result,
+            previous,
+            hash,
+            ..
+        } = record;
         let [previous, hash] = [previous, hash].map(|hash| hash.try_into().unwrap_or_default());
         Record {
             number,

@@ -10,8 +10,8 @@ mod json;
 mod messages;
 mod verify;
 
-pub use messages::{METRICS, NBD_OPEN};
-pub use verify::{Defect, Verifier};
+pub use messages::{ATTACH, METRICS, NBD_OPEN};
+pub use verify::{Defect, Retained, TRIM, Verifier};
 
 use sha2::{Digest, Sha256};
 use std::fmt;
@@ -103,7 +103,7 @@ impl Record {
 /// The extent of a log and the hash of its last record. It is written as `FIRST-LENGTH:HASH`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Head {
-    /// The number of old records that have been dropped.
+    /// The number of records before the oldest that is retained.
     pub dropped: u64,
     /// The number of records that were ever appended, which is also the number of the last one.
     pub length: u64,

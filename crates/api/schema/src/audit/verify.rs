@@ -1,6 +1,36 @@
 //! Checks that a sequence of records is the log that a head describes.
 
-use super::{Hash, Head, Record};
+use super::{Entry, Hash, Head, OK, Record};
+use sha2::{Digest, Sha256};
+
+/// The action of the record that vouches for the gaps before it.
+pub const TRIM: &str = "TrimAuditLog";
+
+/// The digest of a sequence of records.
+///
+/// A project's old records are dropped from the middle of the log, which breaks the chain. The cluster then appends this
+/// digest of the remaining records, so that the head still covers them, and nobody else can remove one.
+#[derive(Debug, Default)]
+pub struct Retained {
+    hasher: Sha256,
+    count: u64,
+}
+
+impl Retained {
+    /// Adds the hash of the next record.
+    pub fn push(&mut self, hash: &[u8]) {
+        self.hasher.update(hash);
+        self.count += 1;
+    }
+
+    /// Returns the entry that vouches for exactly these records. Its texts must never change.
+    #[must_use]
+    pub fn entry(&self, time_ms: u64) -> Entry {
+        let detail = format!("kept={} sha256={}", self.count, hex::encode(self.hasher.clone().finalize()));
+        let [caller, action, result] = ["cluster", TRIM, OK].map(String::from);
+        Entry { time_ms, caller, action, detail, result, ..Entry::default() }
+    }
+}
 
 /// The first problem in a sequence of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -26,10 +56,14 @@ pub enum Defect {
 #[derive(Debug, Default)]
 pub struct Verifier {
     seen: Option<Head>,
+    retained: Retained,
+    /// The first gap for which no record has vouched yet.
+    gap: Option<Defect>,
 }
 
 impl Verifier {
     /// Checks that `record` is intact and continues the earlier ones. The first may have any number.
+    /// A gap is left to [`Verifier::check_gaps`], because a later record may vouch for it.
     ///
     /// # Errors
     /// Returns the defect.
@@ -41,13 +75,33 @@ impl Verifier {
         let hash = if before == 0 { Hash::default() } else { record.previous };
         let seen = self.seen.unwrap_or(Head { dropped: before, length: before, hash });
         if seen.length != before {
-            return Err(Defect::OutOfSequence { after: seen.length, found: number });
-        }
-        if seen.hash != record.previous {
+            let gap = *self.gap.get_or_insert(Defect::OutOfSequence { after: seen.length, found: number });
+            if before < seen.length {
+                return Err(gap);
+            }
+        } else if seen.hash != record.previous {
             return Err(Defect::Unlinked(number));
         }
+        if record.entry.action == TRIM && record.entry == self.retained.entry(record.entry.time_ms) {
+            self.gap = None;
+        }
+        self.retained.push(&record.hash);
         self.seen = Some(Head { length: number, hash: record.hash, ..seen });
         Ok(())
+    }
+
+    /// Checks that the only records that are missing so far are those that the cluster has dropped.
+    ///
+    /// # Errors
+    /// Returns the first gap.
+    pub fn check_gaps(&self) -> Result<(), Defect> {
+        self.gap.map_or(Ok(()), Err)
+    }
+
+    /// Returns the number of records so far.
+    #[must_use]
+    pub fn records(&self) -> u64 {
+        self.retained.count
     }
 
     /// Returns the head of the records so far.
@@ -61,6 +115,7 @@ impl Verifier {
     /// # Errors
     /// Returns the defect.
     pub fn finish(&self, head: &Head) -> Result<(), Defect> {
+        self.check_gaps()?;
         let Head { dropped, length: last, hash } = self.head();
         if last < head.length {
             Err(Defect::Truncated { last, expected: head.length })
@@ -79,7 +134,6 @@ impl Verifier {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::Entry;
 
     fn log(callers: &str) -> (Vec<Record>, Head) {
         let mut head = Head::default();
@@ -144,6 +198,25 @@ mod tests {
             );
         }
         assert_eq!(verify(&records[1..], &head), Err(Defect::StartMissing { first: 2, expected: 1 }));
+    }
+
+    #[test]
+    fn only_the_gaps_that_the_cluster_has_made_pass() {
+        let (mut all, mut head) = log("abcde");
+        let mut kept = vec![all[0].clone(), all[2].clone(), all[4].clone()];
+        assert_eq!(verify(&kept, &head), Err(Defect::OutOfSequence { after: 1, found: 3 }));
+        let mut retained = Retained::default();
+        kept.iter().for_each(|record| retained.push(&record.hash));
+        all.push(head.append(retained.entry(7)));
+        kept.push(all[5].clone());
+        assert_eq!(verify(&kept, &head), Ok(()));
+        assert_eq!(verify(&all, &head), Ok(()), "a continuous copy has no gaps");
+
+        kept[1].entry.caller.push('x');
+        kept[1].hash = kept[1].expected_hash();
+        assert!(verify(&kept, &head).is_err());
+        kept.remove(1);
+        assert!(verify(&kept, &head).is_err());
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::v1::{EventKind as Kind, Severity};
 use proto::compat::FeatureLevel;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::JUMP_HOLD_MS;
+use proto::names::project_of;
 use proto::text::{count as counted, format_date, format_ms, format_size};
 use proto::{BranchId, DriveId, Epoch};
 
@@ -217,6 +218,44 @@ events! {
 }
 
 impl EventKind {
+    /// Returns the volume or snapshot of an event that a project can cause without being its caller.
+    fn subject(&self) -> Option<&String> {
+        match self {
+            EventKind::VolumeCreated { name, .. }
+            | EventKind::VolumeReady { name, .. }
+            | EventKind::VolumeDeleted { name, .. }
+            | EventKind::VolumeResized { name, .. }
+            | EventKind::VolumeClassChanged { name, .. }
+            | EventKind::Attached { name, .. }
+            | EventKind::Detached { name, .. }
+            | EventKind::Released { name, .. }
+            | EventKind::Stale { name, .. }
+            | EventKind::InSync { name, .. }
+            | EventKind::PlacementRetried { name, .. }
+            | EventKind::Replacing { name, .. }
+            | EventKind::SnapshotDeleted { name, .. }
+            | EventKind::VolumeCloned { name, .. }
+            | EventKind::RolledBack { name, .. }
+            | EventKind::Flattened { name, .. }
+            | EventKind::Consolidated { name, .. }
+            | EventKind::VolumeTrashed { name, .. }
+            | EventKind::VolumeRestored { name, .. }
+            | EventKind::HandedOver { name, .. }
+            | EventKind::VolumeRenamed { to: name, .. }
+            | EventKind::Catalog(CatalogEvent::Configured { name, .. } | CatalogEvent::Expired { name })
+            | EventKind::Pools(PoolEvent::Placed { name, .. } | PoolEvent::Moved { name, .. })
+            | EventKind::Provisioning(
+                ProvisioningEvent::Unpublished { name, .. } | ProvisioningEvent::Migrated { name, .. },
+            ) => Some(name),
+            EventKind::Keys(KeyEvent::Destroyed { volume, .. }) => volume.as_ref(),
+            EventKind::SnapshotSealed { names }
+            | EventKind::SealAborted { names }
+            | EventKind::PolicyPruned { names }
+            | EventKind::HistoryShortened { names, .. } => names.first(),
+            _ => None,
+        }
+    }
+
     /// Returns how much attention the event needs.
     pub fn severity(&self) -> Severity {
         match self {
@@ -257,6 +296,7 @@ impl From<EventKind> for NewEvent {
             kind: Kind::from(&event).into(),
             severity: event.severity().into(),
             text: event.to_string(),
+            project: event.subject().and_then(|name| project_of(name)).map(String::from),
         }
     }
 }
@@ -269,7 +309,13 @@ impl NewEvent {
     #[must_use]
     pub fn info(kind: Kind, text: &str) -> NewEvent {
         let text = text[..text.floor_char_boundary(Self::TEXT_MAX)].replace(char::is_control, " ");
-        NewEvent { kind: kind.into(), severity: Severity::Info.into(), text }
+        NewEvent { kind: kind.into(), severity: Severity::Info.into(), text, project: None }
+    }
+
+    /// Counts the event against the project of the volume or guest with this name.
+    #[must_use]
+    pub fn about(self, name: &str) -> NewEvent {
+        NewEvent { project: project_of(name).map(String::from), ..self }
     }
 
     /// Like [`NewEvent::info`], for an event that needs attention.

@@ -6,16 +6,20 @@
 
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Command;
+use crate::core::commands::log_shares::{FULL_SHARES, LogShares};
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
 use crate::stored::{AuditAppend, AuditHead};
 use proto::control::VolumeRef;
-use schema::audit::{Entry, Head, Record};
+use schema::audit::{Entry, Head, Record, Retained, TRIM};
 use schema::v1::AuditRecord;
 use std::collections::BTreeMap;
 
-/// The number of records that are retained. It is part of the effect of commands, so it must not change.
-pub const RECORDS_MAX: u64 = 50_000;
+/// The number of records that are retained, apart from those of projects. Like the next constant, it is part of the
+/// effect of commands, so it must not change.
+const RECORDS_MAX: usize = 50_000;
+/// Old records are dropped whenever the log's length reaches a multiple of this, because that reads the whole log.
+pub const TRIM_INTERVAL: u64 = 1000;
 
 impl Apply for AuditAppend {
     type Output = Decision;
@@ -25,7 +29,8 @@ impl Apply for AuditAppend {
     }
 
     fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
-        state.append_audit(Record::from(self.entry.clone()).entry);
+        let project = state.project_of_caller(&self.entry.caller).unwrap_or_default();
+        state.append_audit(Record::from(self.entry.clone()).entry, &project);
         Ok(AdminResponse::Done)
     }
 
@@ -52,7 +57,13 @@ impl MetaState {
     }
 
     /// Records the result of a caller's command. `last_event` is the number of the last event before the command.
-    pub(crate) fn audit_command(&mut self, command: &Command, response: &Response, last_event: u64) {
+    pub(crate) fn audit_command(
+        &mut self,
+        command: &Command,
+        response: &Response,
+        last_event: u64,
+        project: &str,
+    ) {
         if let Some(caller) = &command.caller
             && let Some(record) = &caller.audit
             && !(caller.is_routine && self.header.last_event == last_event)
@@ -61,7 +72,10 @@ impl MetaState {
                 Response::Admin(Err(refusal)) => refusal.code().to_string(),
                 _ => schema::audit::OK.into(),
             };
-            self.append_audit(Entry { time_ms: command.at_ms, result, ..Record::from(record.clone()).entry });
+            self.append_audit(
+                Entry { time_ms: command.at_ms, result, ..Record::from(record.clone()).entry },
+                project,
+            );
         }
     }
 
@@ -70,19 +84,53 @@ impl MetaState {
         if self.audit_head.length > 0 {
             let texts = ["root", "local", "LocalService/Restore", schema::audit::OK];
             let [caller, address, action, result] = texts.map(String::from);
-            self.append_audit(Entry { time_ms, caller, address, action, result, ..Entry::default() });
+            self.append_audit(Entry { time_ms, caller, address, action, result, ..Entry::default() }, "");
         }
     }
 
-    pub(crate) fn append_audit(&mut self, entry: Entry) {
+    fn append_audit(&mut self, entry: Entry, project: &str) {
+        let time_ms = entry.time_ms;
+        self.push_audit(entry, project);
+        if self.audit_head.length.is_multiple_of(TRIM_INTERVAL)
+            && self.audit_records.len() > RECORDS_MAX / FULL_SHARES
+        {
+            self.trim_audit(time_ms, RECORDS_MAX);
+        }
+    }
+
+    fn push_audit(&mut self, entry: Entry, project: &str) {
         let mut head = self.audit_head();
         let record = head.append(entry);
-        self.audit_records.insert(record.number, AuditRecord::from(&record));
-        if head.length - head.dropped > RECORDS_MAX {
-            head.dropped += 1;
-            self.audit_records.remove(&head.dropped);
-        }
+        let row = AuditRecord { project: project.into(), ..AuditRecord::from(&record) };
+        self.audit_records.insert(record.number, row);
         *self.audit_head = AuditHead { dropped: head.dropped, length: head.length, hash: head.hash.into() };
+    }
+
+    /// Drops the records beyond each share. If that leaves gaps, a new record vouches for those that remain.
+    fn trim_audit(&mut self, time_ms: u64, max: usize) {
+        let mut shares = LogShares::default();
+        let mut superseded = None;
+        for (number, record) in &self.audit_records {
+            if record.action == TRIM && record.result == schema::audit::OK {
+                superseded = Some(*number);
+            } else {
+                shares.insert(&record.project, *number);
+            }
+        }
+        let surplus = Vec::from_iter(std::iter::from_fn(|| shares.pop_surplus(max)));
+        if surplus.is_empty() {
+            return;
+        }
+        for number in surplus.into_iter().chain(superseded) {
+            self.audit_records.remove(&number);
+        }
+        let dropped = self.audit_records.keys().next().map_or(0, |first| first.saturating_sub(1));
+        self.audit_head.dropped = dropped;
+        if dropped + self.audit_records.len() as u64 != self.audit_head.length {
+            let mut retained = Retained::default();
+            self.audit_records.values().for_each(|record| retained.push(&record.hash));
+            self.push_audit(retained.entry(time_ms), "");
+        }
     }
 }
 
@@ -90,15 +138,34 @@ impl MetaState {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_full_log_drops_its_oldest_record_and_remains_verifiable() {
-        let mut state = MetaState::new();
-        (0..RECORDS_MAX + 2).for_each(|time_ms| state.append_audit(Entry { time_ms, ..Entry::default() }));
-        let head = &state.audit_head();
-        let records = state.audit_records();
-        assert_eq!((head.dropped, records.len() as u64), (2, RECORDS_MAX));
+    fn verify(state: &MetaState) {
         let mut verifier = schema::audit::Verifier::default();
-        records.values().try_for_each(|record| verifier.push(&record.clone().into())).unwrap();
-        assert_eq!(verifier.finish(head), Ok(()));
+        state.audit_records().values().try_for_each(|record| verifier.push(&record.clone().into())).unwrap();
+        assert_eq!(verifier.finish(&state.audit_head()), Ok(()));
+    }
+
+    #[test]
+    fn a_full_log_drops_its_oldest_records_and_remains_verifiable() {
+        let mut state = MetaState::new();
+        for time_ms in 0..RECORDS_MAX as u64 + TRIM_INTERVAL {
+            state.append_audit(Entry { time_ms, ..Entry::default() }, "");
+        }
+        assert_eq!((state.audit_head().dropped, state.audit_records().len()), (TRIM_INTERVAL, RECORDS_MAX));
+        verify(&state);
+    }
+
+    #[test]
+    fn a_busy_project_drops_only_its_own_records() {
+        let mut state = MetaState::new();
+        for project in [""; 50].into_iter().chain(["prod"; 10]) {
+            state.append_audit(Entry::default(), project);
+        }
+        for time_ms in 0..5 {
+            (0..100).for_each(|_| state.append_audit(Entry::default(), "ci"));
+            state.trim_audit(time_ms, 50);
+            assert_eq!(state.audit_records().range(..=60).count(), 60);
+            assert_eq!(state.audit_records().len(), 60 + 10 + 1);
+            verify(&state);
+        }
     }
 }

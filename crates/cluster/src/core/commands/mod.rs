@@ -8,6 +8,7 @@ pub mod audit;
 pub mod command;
 pub(crate) mod dedup;
 pub mod event;
+pub(crate) mod log_shares;
 pub mod op;
 pub mod validate;
 

@@ -70,6 +70,11 @@ pub trait Apply: prost::Name + Default + PartialEq + fmt::Debug + 'static {
         Default::default()
     }
 
+    /// Returns the project for which a daemon submits the operation. Its log entries count against that project.
+    fn on_behalf_of(&self, _state: &MetaState) -> Option<String> {
+        None
+    }
+
     /// Returns whether users of any role may have metad submit the operation, because it changes only their own login.
     fn is_self_service(&self) -> bool {
         false
@@ -90,6 +95,7 @@ pub trait DynApply: std::any::Any + fmt::Debug + Send + Sync {
     fn is_replanned_after(&self, refusal: &AdminRefusal) -> bool;
     fn request_text(&self, state: &MetaState) -> Option<String>;
     fn audit_text(&self) -> (String, String);
+    fn on_behalf_of(&self, state: &MetaState) -> Option<String>;
     fn is_self_service(&self) -> bool;
 }
 
@@ -123,6 +129,9 @@ impl<O: Apply> DynApply for O {
     }
     fn audit_text(&self) -> (String, String) {
         Apply::audit_text(self)
+    }
+    fn on_behalf_of(&self, state: &MetaState) -> Option<String> {
+        Apply::on_behalf_of(self, state)
     }
     fn is_self_service(&self) -> bool {
         Apply::is_self_service(self)

@@ -6,6 +6,7 @@
 //! The snapshots of an erased branch stay indexed until they are swept, although their table no longer returns them.
 
 use crate::core::branches::layouts::{LayoutRuns, Layouts, count_replicas};
+use crate::core::commands::log_shares::LogShares;
 use crate::stored::Snapshot;
 use crate::stored::move_job::MoveKind;
 use proto::work::ViewMap;
@@ -37,6 +38,7 @@ pub struct Index {
     pub(crate) node_names: BTreeMap<String, NodeId>,
     /// The request IDs of cached responses, by the caller's project and in order of arrival. No inner map is empty.
     pub(crate) responses: BTreeMap<Option<String>, BTreeMap<u64, RequestId>>,
+    pub(crate) events: LogShares,
     /// Replica counts by drive and branch, including replicas whose records do not exist yet.
     pub uses: BTreeMap<DriveId, BTreeMap<BranchId, u32>>,
     /// Replica counts by drive.

@@ -120,6 +120,9 @@ impl MetaState {
             node_names: self.nodes.iter().map(|(n, r)| (r.name.clone(), *n)).collect(),
             ..Index::default()
         };
+        for (number, event) in &self.events {
+            derived.events.insert(&event.project, *number);
+        }
         for (request, row) in &self.responses {
             derived.responses.entry(row.project.clone()).or_default().insert(row.number, *request);
         }

@@ -15,6 +15,7 @@ use prost::Message;
 use proto::{JobId, VolumeId};
 use schema::backups::state::{BackupTables, SharedRow, Task};
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
+use schema::rows::task_work::Work;
 use schema::rows::{
     BackupPolicy, Checkpoint, ColdState, ColdVolume, NewEvent, ReadCache, Rule, StartBackups, TaskWork,
 };
@@ -49,6 +50,16 @@ impl Apply for BackupChange {
 
     fn is_replanned_after(&self, refusal: &AdminRefusal) -> bool {
         self.is_plan && matches!(refusal, AdminRefusal::Record(RecordRefusal::Conflict { .. }))
+    }
+
+    fn on_behalf_of(&self, state: &MetaState) -> Option<String> {
+        let job = state.jobs().get(&self.commit.task.as_ref()?.id)?;
+        let volume = match job.work.get::<TaskWork>()?.work? {
+            Work::Backup(work) => work.volumes.into_iter().next()?,
+            Work::Restore(work) => work.volume,
+            _ => return None,
+        };
+        proto::names::project_of(&volume).map(String::from)
     }
 
     fn request_text(&self, _: &MetaState) -> Option<String> {

@@ -129,6 +129,10 @@ impl Apply for InvitationAccept {
     fn audit_text(&self) -> (String, String) {
         (format!("user/{}", self.user), String::new())
     }
+
+    fn on_behalf_of(&self, state: &MetaState) -> Option<String> {
+        state.access().users().get(&self.user)?.role.project.clone()
+    }
 }
 
 impl Apply for PasswordLogin {
@@ -153,6 +157,10 @@ impl Apply for PasswordLogin {
     fn audit_text(&self) -> (String, String) {
         (format!("user/{}", self.user), String::new())
     }
+
+    fn on_behalf_of(&self, state: &MetaState) -> Option<String> {
+        state.access().users().get(&self.user)?.role.project.clone()
+    }
 }
 
 impl Apply for ProviderLogin {
@@ -176,6 +184,10 @@ impl Apply for ProviderLogin {
         }
         access.set_role(&name, &rights);
         conclude(state, at, LoginEvent::LoggedIn { name }.into())
+    }
+
+    fn on_behalf_of(&self, _: &MetaState) -> Option<String> {
+        self.rights.project.clone()
     }
 
     fn audit_text(&self) -> (String, String) {

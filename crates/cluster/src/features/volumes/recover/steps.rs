@@ -352,7 +352,7 @@ impl Restore {
         };
         message
             .extend(previous.iter().map(|previous| format!(". Its previous state is the point {previous}")));
-        state.log_event(self.at, NewEvent::info(EventKind::VolumeRecoveryEnded, &message));
+        state.log_event(self.at, NewEvent::info(EventKind::VolumeRecoveryEnded, &message).about(source));
         message.extend(notes.iter().map(|note| format!(". {note}")));
         let disks = disks.iter().map(|disk| v1::GuestDisk {
             volume: disk.name.clone(),
@@ -436,7 +436,10 @@ impl Restore {
     fn fail(&self, state: &mut MetaState, failure: Failure, end: JobState) {
         let text =
             format!("Job {} (restore {}) has ended: {}", self.job, self.work.source, failure.summary());
-        state.log_event(self.at, NewEvent::warning(EventKind::VolumeRecoveryEnded, &text));
+        state.log_event(
+            self.at,
+            NewEvent::warning(EventKind::VolumeRecoveryEnded, &text).about(&self.work.source),
+        );
         self.store(state);
         state.change_job(self.at, self.job, |row| {
             row.failure = Some(failure.into());
