@@ -342,7 +342,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
             volume: "v7".into(),
             kind: proto::control::SessionKind::Guest,
             since: proto::Time(1),
-            reason: "the volume is attached on node n3 (epoch 2)".into(),
+            reason: "the volume is attached on node n3".into(),
             exports: 1,
             queued_requests: 4,
         });
@@ -367,7 +367,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
         "No such file",
         "Retrying every 30 s",
         "volume v7 has been waiting to attach for ",
-        "(exports: 1, blocked requests: 4): the volume is attached on node n3 (epoch 2)",
+        "(exports: 1, blocked requests: 4): the volume is attached on node n3",
     ] {
         assert!(page.contains(want), "{want}: {page}");
     }

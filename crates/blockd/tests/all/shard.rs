@@ -278,7 +278,7 @@ fn list_and_info_open_nothing_and_refusals_give_a_reason() {
     let (_g, event) = Guest::connect(&shard.socket, "held", Goal::Go);
     let ClientEvent::Refused { message, .. } = event else { panic!("{event:?}") };
     assert!(
-        message.starts_with("cannot open volume \"held\" on node n5: it is attached on node n7 (epoch 41). "),
+        message.starts_with("cannot open volume \"held\" on node n5: it is attached on node n7. "),
         "{message}"
     );
     assert!(

@@ -386,7 +386,7 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         drive.failure().fix,
         "blockctl drive add PATH, blockctl drive drain 0000000000abcdef, then blockctl drive remove 0000000000abcdef"
     );
-    assert_eq!(all[18].failure().message, "Volume x is attached on node n3 (epoch 41)");
+    assert_eq!(all[18].failure().message, "Volume x is attached on node n3");
     assert_eq!(all[22].failure().message, "The volume needs 3 nodes with a usable drive; available: 2");
 }
 

@@ -276,7 +276,7 @@ pub enum ExportError {
     NotReady,
     /// A guest on another node has the volume's session.
     #[error(
-        "it is attached on node {holder} (epoch {epoch}). Disconnect its clients there, or run \
+        "it is attached on node {holder}. Disconnect its clients there, or run \
          `blockctl volume migrate VOLUME --to NODE` to move it to this node"
     )]
     AttachedElsewhere {

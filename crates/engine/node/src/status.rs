@@ -180,12 +180,12 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::NoSuchSnapshot => "the snapshot does not exist or is still being created".into(),
         MetaRefusal::NotReady => "the volume is being created or deleted".into(),
         MetaRefusal::NoSpace => "the drives have too little free capacity".into(),
-        MetaRefusal::AttachedElsewhere { name, epoch, live, .. } => {
+        MetaRefusal::AttachedElsewhere { name, live, .. } => {
             let takeover =
                 if *live { "" } else { ", which is not responding; its session is being taken over" };
-            format!("the volume is attached on node {name} (epoch {}){takeover}", epoch.0)
+            format!("the volume is attached on node {name}{takeover}")
         }
-        MetaRefusal::OldEpoch { epoch } => format!("a newer session exists (epoch {})", epoch.0),
+        MetaRefusal::OldEpoch { .. } => "a newer session exists".into(),
         MetaRefusal::Shrinking { job } => {
             format!(
                 "the volume is being shrunk; run `blockctl job wait {job}` or `blockctl job cancel {job}`"
@@ -211,6 +211,6 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::KeysNeeded { .. } => "the volume's keys have not arrived yet".into(),
         MetaRefusal::KeyUnavailable { reason } => format!("the volume's key is unavailable: {reason}"),
         MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),
-        MetaRefusal::Exhausted => "the volume has run out of session epochs".into(),
+        MetaRefusal::Exhausted => "the volume has run out of session numbers".into(),
     }
 }

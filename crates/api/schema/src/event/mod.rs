@@ -82,15 +82,15 @@ events! {
                 SessionKind::Guest => format!("Volume {name} is attached"),
                 SessionKind::Maintenance => format!("Started a maintenance session for volume {name}"),
             };
-            let forced = if *forced { ", forced" } else { "" };
-            format!("{action} on node {node} (epoch {}{forced})", epoch.0)
+            let forced = if *forced { " (forced)" } else { "" };
+            format!("{action} on node {node}{forced}")
         },
         Detached { name: String, epoch: Epoch, clean: bool } => {
             let how = if *clean { "cleanly" } else { "uncleanly" };
-            format!("Volume {name} was detached {how} (epoch {})", epoch.0)
+            format!("Volume {name} was detached {how}")
         },
         Released { name: String, epoch: Epoch } => {
-            format!("Volume {name}: released the session of epoch {}", epoch.0)
+            format!("Volume {name}: released its session")
         },
         Stale { name: String, drive: DriveId, chunks: u32, cause: ChangeCause } => {
             format!("Volume {name}: {} on drive {drive} became stale: {}", counted(chunks, "replica"), cause_text(*cause))

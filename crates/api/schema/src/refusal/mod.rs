@@ -207,7 +207,7 @@ errors::refusals! {
         // Volumes.
         /// The volume cannot be deleted without force because a guest is attached.
         Attached { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
-            message: format!("Volume {name} is attached on node {node_name} (epoch {})", epoch.0),
+            message: format!("Volume {name} is attached on node {node_name}"),
             cause: "a guest is using the volume",
             fix: format!("detach it on node {node_name}, or: blockctl volume delete {name} --force=REASON"),
         }
@@ -571,7 +571,7 @@ errors::refusals! {
         }
         /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
         InUse { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
-            message: format!("Volume {name} is attached on node {node_name} (epoch {})", epoch.0),
+            message: format!("Volume {name} is attached on node {node_name}"),
             cause: "a guest is using the volume",
             fix: format!(
                 "stop the guest on node {node_name}; if that node has just failed, try again in 10 s"

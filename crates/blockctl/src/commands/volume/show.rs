@@ -124,8 +124,7 @@ fn session_text(session: &v1::Session) -> String {
     let is_reported = session.state() != v1::SessionState::Unspecified;
     let state = text_if(is_reported, format!(", state {}", session.state()));
     let node = &session.node_name;
-    let epoch = session.epoch;
-    format!("on {node}{}, epoch {epoch}{state}{down}", lasting(Some(session.since_ms)))
+    format!("on {node}{}{state}{down}", lasting(Some(session.since_ms)))
 }
 
 fn locality_text(locality: &v1::Locality) -> String {
