@@ -35,11 +35,19 @@ impl Core {
         // Nodes repeat their registrations, and the attaches that were refused. Backup daemons report their progress.
         let is_routine = caller.principal == Principal::Node
             || schema::calls::all().get(&caller.entry.action).is_some_and(|call| call.is_routine);
+        let mut entry = caller.entry.clone();
+        // The arguments of a daemon's report are rows and their versions, which tell a reader nothing.
+        if is_routine
+            && let (object, detail) = op.audit_text()
+            && !detail.is_empty()
+        {
+            entry = schema::audit::Entry { object, detail, ..entry };
+        }
         Some(Requester {
             name: is_named.then(|| caller.entry.caller.clone()),
             user: caller.identity.user().map(String::from),
             project: caller.principal.project().map(String::from),
-            audit: is_audited.then(|| caller.entry.clone().sanitized().into()),
+            audit: is_audited.then(|| entry.sanitized().into()),
             is_routine,
             as_holder,
         })

@@ -62,10 +62,11 @@ pub trait Apply: prost::Name + Default + PartialEq + fmt::Debug + 'static {
     /// Describes the request as a noun phrase. It is logged if `apply` succeeds without an event, so that no change is
     /// anonymous. An operation that is routine in that case returns `None`.
     fn request_text(&self, _state: &MetaState) -> Option<String> {
-        Some(format!("the operation {}", Self::NAME))
+        Some("a change; see blockctl audit list".into())
     }
 
-    /// Returns the object and the arguments for the audit log, if metad submits the operation without a call's handler.
+    /// Returns the object and the arguments for the audit log, if metad submits the operation without a call's handler,
+    /// or for a routine call.
     fn audit_text(&self) -> (String, String) {
         Default::default()
     }

@@ -117,7 +117,10 @@ impl Apply for JoinTokenCreate {
     }
 
     fn audit_text(&self) -> (String, String) {
-        (String::new(), with_flag(&format!("ttl_ms={}", self.ttl_ms), "node-only", self.node_only))
+        (
+            String::new(),
+            with_flag(&format!("ttl={}", proto::text::format_ms(self.ttl_ms)), "node-only", self.node_only),
+        )
     }
 }
 

@@ -52,6 +52,12 @@ impl Apply for BackupChange {
         self.is_plan && matches!(refusal, AdminRefusal::Record(RecordRefusal::Conflict { .. }))
     }
 
+    fn audit_text(&self) -> (String, String) {
+        let job = self.commit.task.as_ref().map(|task| task.id.to_string());
+        let text = self.commit.event.as_ref().map(|event| event.text.clone());
+        (job.unwrap_or_default(), text.unwrap_or_default())
+    }
+
     fn on_behalf_of(&self, state: &MetaState) -> Option<String> {
         let job = state.jobs().get(&self.commit.task.as_ref()?.id)?;
         let volume = match job.work.get::<TaskWork>()?.work? {

@@ -229,6 +229,18 @@ fn a_share_cannot_bring_mount_options() {
 }
 
 #[test]
+fn the_audit_log_gets_the_sentence_of_a_daemons_report_and_not_its_rows() {
+    let mut fleet = Fleet::new(3);
+    let mut caller = user(Role::Admin, None);
+    caller.entry.action = "CommitBackupRows".into();
+    fleet.caller = Some(caller);
+    let event = Some(schema::rows::NewEvent::info(v1::EventKind::BackupCreated, "Backed up v"));
+    let commit = v1::BackupCommit { event, ..Default::default() };
+    fleet.code(crate::testing::requests::commit_request(commit)).unwrap();
+    assert_eq!(fleet.state.audit_records().values().next_back().unwrap().detail, "Backed up v");
+}
+
+#[test]
 fn the_audit_log_gets_no_secrets() {
     let credentials =
         Some(v1::S3Credentials { access_key_id: "hunter2".into(), secret_access_key: "hunter2".into() });
