@@ -136,6 +136,20 @@ export function meanLatency(io) {
 export const pairs = (object) => Array.from(Object.entries(object), (pair) => pair.join('=')).join(' ');
 
 /**
+ * Names a class together with its effects. Those that can cost data come first.
+ * @param {Api.Definition} definition
+ */
+export function classLabel({ name, properties }) {
+  const { copies, expires_after: expiry, ...others } = properties;
+  const effects = [
+    expiry && expiry !== 'none' && `new volumes are deleted after ${expiry}`,
+    copies && (copies === '1' ? 'no redundancy' : `${copies} copies`),
+    pairs(others),
+  ];
+  return `${name}: ${effects.filter(Boolean).join(', ') || 'no properties'}`;
+}
+
+/**
  * Lists the first few names, and counts the others.
  * @param {string[]} all
  */

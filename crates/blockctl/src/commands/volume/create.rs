@@ -93,6 +93,29 @@ pub struct Create {
     options: ReplicaOptions,
 }
 
+/// Returns a line with the effects of a class, which its name does not reveal. The volume has been created or changed by
+/// now, so a failure to look them up must not fail the command.
+pub(super) async fn class_note(context: &Context, control: &Control, name: &str) -> String {
+    if name.is_empty() || context.format != Format::Table {
+        return String::new();
+    }
+    let classes = control.call(v1::ListDefinitionsRequest::default(), Rpc::list_classes).await;
+    let classes = classes.map(|classes| classes.definitions).unwrap_or_default();
+    classes.iter().find(|class| class.name == name).map(class_effects).unwrap_or_default()
+}
+
+fn class_effects(class: &v1::Definition) -> String {
+    let effects = Vec::from_iter(class.properties.iter().map(|v1::Setting { key, value }| {
+        let warning = match (key.as_str(), value.as_str()) {
+            ("copies", "1") => " (no redundancy)",
+            ("expires_after", time) if time != "none" => " (a new volume is then deleted)",
+            _ => "",
+        };
+        format!("{key}={value}{warning}")
+    }));
+    text_if(!effects.is_empty(), format!("\nClass {} has the defaults {}", class.name, effects.join(", ")))
+}
+
 impl Create {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Create { name, size, copies, chunk_size, options } = self;
@@ -129,7 +152,8 @@ impl Create {
         });
         let rise =
             text_if(copies_will_rise, "\nIt gets up to 3 replicas automatically when more nodes have drives");
-        let text = format!("Created {}{rise}{}", describe(Some(copies)), export_reminder(&volume));
+        let class = class_note(context, change.control(), &volume.class).await;
+        let text = format!("Created {}{class}{rise}{}", describe(Some(copies)), export_reminder(&volume));
         Ok(Output::new("volume.create/1", json, text))
     }
 }
@@ -196,8 +220,9 @@ impl CloneVolume {
         let flatten = format!(
             "\nThe data that it inherits is not encrypted until you run: blockctl volume flatten {name}"
         );
+        let class = class_note(context, change.control(), &clone.class).await;
         let text = format!(
-            "Created {volume}{}{}",
+            "Created {volume}{class}{}{}",
             export_reminder(&clone),
             text_if(clone.inherits_plaintext, flatten)
         );
@@ -253,5 +278,21 @@ impl Rollback {
             text_if(!previous.is_empty(), format!("\nThe previous contents are in {}", list(&previous)));
         let json = json!({"message": message, "previous": previous});
         Ok(Output::new("volume.rollback/1", json, message + &kept).with_warnings(rolled_back.warnings))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_class_that_can_cost_data_says_so() {
+        let properties = [("copies", "1"), ("expires_after", "7d")]
+            .map(|(key, value)| v1::Setting { key: key.into(), value: value.into() });
+        let class = v1::Definition { name: "a".into(), properties: properties.into(), ..Default::default() };
+        assert_eq!(
+            class_effects(&class),
+            "\nClass a has the defaults copies=1 (no redundancy), expires_after=7d (a new volume is then deleted)"
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! `blockctl volume show --properties`, `set` and `label`. metad parses the values of the properties.
 
+use super::create::class_note;
 use super::select::{Selection, describe};
 use crate::prelude::*;
 
@@ -129,6 +130,8 @@ impl Set {
         let loss = text_if(reduces, " and reduce its redundancy");
         let change = context.risky_change(&format!("set {outcome}{loss}"), &confirmation, reduces)?;
         send(&change, &names, &request).await?;
+        let class = request.config.as_ref().and_then(|config| config.properties.get("class"));
+        let outcome = outcome + &class_note(context, &control, class.map_or("", String::as_str)).await;
         match &before[..] {
             _ if context.dry_run => Ok(change.preview()),
             [before] if !self.targets.selection.is_given() => {

@@ -52,9 +52,10 @@ async function propertyForm(owner, own, inherited) {
         { required: false, value: own[key], placeholder },
         `${description} Enter ${values}.`,
       );
+    const labels = new Map(classes.map((one) => [one.name, format.classLabel(one)]));
     const options = Array.from(new Set(['', ...choices, own[key] ?? '']), (value) => [
       value,
-      value || `Default: ${placeholder}`,
+      (key === 'class' && labels.get(value)) || value || `Default: ${placeholder}`,
     ]);
     return field(label, select(key, options, own[key] ?? ''), description);
   }

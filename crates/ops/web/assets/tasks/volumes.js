@@ -69,7 +69,7 @@ export function showVolume(name) {
 export async function createVolume() {
   // Without the list, the dialog still works, and its request reports the error.
   const classes = (await get('/classes').catch(absent))?.classes ?? [];
-  const names = [['', 'Default'], ...classes.map(({ name }) => [name, name])];
+  const names = [['', 'Default'], ...classes.map((one) => [one.name, format.classLabel(one)])];
   const copies = [
     ['', 'Default (3, or as the class or project says)'],
     ['3', '3'],

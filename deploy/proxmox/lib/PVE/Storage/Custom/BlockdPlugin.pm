@@ -177,7 +177,7 @@ sub properties(@) {
         'blockd-class' => {
             title => 'Class',
             description => 'The blockd class of new volumes, which can set their pool, copies and'
-                . ' I/O limits.',
+                . ' I/O limits. `blockctl class list` shows the effects of each.',
             type => 'string',
             pattern => '[A-Za-z0-9_][A-Za-z0-9_.-]*',
             maxLength => 128,
