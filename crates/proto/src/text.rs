@@ -163,10 +163,14 @@ pub fn list(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Formats a count with a noun that has a regular plural: `1 chunk`, `2 chunks`.
+/// Formats a count with a noun that has a regular plural: `1 chunk`, `2 chunks`, `2 copies`.
 pub fn count(number: impl ToString, noun: &str) -> String {
     let number = number.to_string();
-    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+    match noun.strip_suffix('y') {
+        _ if number == "1" => format!("1 {noun}"),
+        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{number} {stem}ies"),
+        _ => format!("{number} {noun}s"),
+    }
 }
 
 /// Joins the first few names, and counts the rest.
